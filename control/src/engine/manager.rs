@@ -56,7 +56,7 @@ pub(super) struct Manager {
     pub(super) proposal: Option<(u64, Reply)>,
     pub(super) unresolved: Vec<UnresolvedProposal>,
     /// Responses that wait for a quorum to confirm leadership, by read number.
-    pub(super) reads: BTreeMap<u64, (Ticket, AnyReply)>,
+    pub(super) reads: BTreeMap<u64, (Ticket, Result<AnyReply, ApiError>)>,
     pub(super) is_plan_stale: bool,
     /// The last proposal was a large plan, so a waiting request goes next.
     pub(super) prefers_requests: bool,
@@ -507,10 +507,11 @@ impl Engine {
         effects: &mut AnyEffects,
     ) {
         match outcome.map(|it| request::with_route_warnings(&self.state, it)) {
-            Err(error) => effects.answers.push((ticket, Err(error))),
+            // A deposed leader lacks its successor's changes, so its refusal could be wrong.
+            Err(error) => self.confirm_by_read(ticket, Err(error), effects),
             // There is nothing to commit, so a quorum read must confirm leadership instead.
             Ok(accepted) if accepted.changes.is_empty() => {
-                self.confirm_by_read(ticket, accepted.reply, effects);
+                self.confirm_by_read(ticket, Ok(accepted.reply), effects);
             }
             Ok(accepted) => {
                 let reply = Some((ticket, accepted.reply));
@@ -529,12 +530,17 @@ impl Engine {
         let Some(read) = overdue else {
             return false;
         };
-        self.confirm_by_read(read.ticket, RequestReply::Done.into(), effects);
+        self.confirm_by_read(read.ticket, Ok(RequestReply::Done.into()), effects);
         true
     }
 
     /// Responds once a quorum has confirmed that this node is the leader.
-    fn confirm_by_read(&mut self, ticket: Ticket, response: AnyReply, effects: &mut AnyEffects) {
+    fn confirm_by_read(
+        &mut self,
+        ticket: Ticket,
+        response: Result<AnyReply, ApiError>,
+        effects: &mut AnyEffects,
+    ) {
         let Some(manager) = &mut self.manager else {
             return;
         };

@@ -133,7 +133,7 @@ impl Engine {
             if let Some((ticket, response)) = manager.reads.remove(&read.read) {
                 // A leader has applied all entries of earlier terms, and acknowledges its own only
                 // once they are applied. So the read need not wait for the commit index.
-                effects.answers.push((ticket, Ok(response)));
+                effects.answers.push((ticket, response));
             }
         }
         self.raft_log.push(ready.records);

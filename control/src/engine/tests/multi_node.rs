@@ -356,6 +356,29 @@ fn a_leader_that_is_cut_off_confirms_no_read() {
     assert_eq!(net.request(Request::Barrier), Ok(RequestReply::Done));
 }
 
+/// Its successor may have created the one service, and removed the other.
+#[test]
+fn a_leader_that_is_cut_off_bases_no_refusal_on_its_state() {
+    for kind in [Kind::NotFound, Kind::Conflict] {
+        let mut net = SimNetwork::cluster(3, 0);
+        net.create("web", 0);
+        net.run(1_000);
+        let old = net.leader();
+        let request = if kind == Kind::NotFound {
+            Request::ServiceRemove {
+                service: "db".into(),
+            }
+        } else {
+            let web = net.node(old).engine.state.service_named("web").unwrap();
+            Request::ServiceCreate(Box::new(ServiceSpec::clone(&web.spec)))
+        };
+        assert_eq!(net.request(request.clone()).unwrap_err().kind, kind);
+        net.isolate(old);
+        let error = net.request_at(old, request).unwrap_err();
+        assert_eq!(error.message, crate::error::NO_LEADER);
+    }
+}
+
 #[test]
 fn a_removed_node_is_cut_off_and_may_join_again() {
     let mut net = SimNetwork::cluster(1, 2);
