@@ -57,6 +57,8 @@ pub(crate) struct Liveness {
     awaiting_gossip: BTreeMap<NodeId, Millis>,
     /// End of the grace period in which nodes with no information are `Unknown`.
     grace_until: Option<Millis>,
+    /// What an overload adds to `restarting`, `awaiting_gossip` and `grace_until`, in milliseconds.
+    overload_ms: u64,
     /// Nodes whose state or address may have changed since the last `take_dirty`.
     dirty: DirtyNodes,
 }
@@ -278,19 +280,25 @@ impl Liveness {
     }
 
     /// Expires deadlines. Returns true if that may have changed a node's state.
-    pub(crate) fn expire(&mut self, now: Millis) -> bool {
+    ///
+    /// An overload delays all news of a node, so each wait lasts `overload_ms` longer. The deadline
+    /// of a stalled node already allows for that.
+    pub(crate) fn expire(&mut self, now: Millis, overload_ms: u64) -> bool {
+        self.overload_ms = overload_ms;
         self.duplicates.retain(|_, (until, _)| *until > now);
         let mut expired: Vec<NodeId> = Vec::new();
-        for deadlines in [
-            &mut self.restarting,
-            &mut self.stalled,
-            &mut self.awaiting_gossip,
+        for (deadlines, extra_ms) in [
+            (&mut self.restarting, overload_ms),
+            (&mut self.stalled, 0),
+            (&mut self.awaiting_gossip, overload_ms),
         ] {
-            let ended = deadlines.extract_if(.., |_, until| *until <= now);
+            let ended = deadlines.extract_if(.., |_, until| until.plus(extra_ms) <= now);
             expired.extend(ended.map(|(node, _)| node));
         }
         expired.iter().for_each(|node| self.mark_dirty(node));
-        let is_grace_over = self.grace_until.is_some_and(|until| until <= now);
+        let is_grace_over = self
+            .grace_until
+            .is_some_and(|until| until.plus(overload_ms) <= now);
         if is_grace_over {
             self.dirty = DirtyNodes::all();
             self.grace_until = None;
@@ -300,9 +308,13 @@ impl Liveness {
 
     pub(crate) fn next_deadline(&self) -> Option<Millis> {
         let duplicates = self.duplicates.values().map(|(until, _)| *until);
-        let deadlines = [&self.restarting, &self.stalled, &self.awaiting_gossip];
-        let deadlines = deadlines.into_iter().flat_map(BTreeMap::values).copied();
-        duplicates.chain(deadlines).chain(self.grace_until).min()
+        let lengthened = [&self.restarting, &self.awaiting_gossip]
+            .into_iter()
+            .flat_map(BTreeMap::values)
+            .chain(&self.grace_until)
+            .map(|until| until.plus(self.overload_ms));
+        let stalled = self.stalled.values().copied();
+        duplicates.chain(lengthened).chain(stalled).min()
     }
 
     /// Returns the nodes whose state or address may have changed since the last call.
@@ -420,11 +432,13 @@ mod tests {
             (liveness.next_deadline(), liveness.is_cut_off(&node)),
             (Some(due), false)
         );
+        assert!(!liveness.expire(due, 5_000), "an overload delays gossip");
+        assert_eq!(liveness.next_deadline(), Some(due.plus(5_000)));
         liveness.take_dirty();
-        assert!(liveness.expire(due) && liveness.is_cut_off(&node));
+        assert!(liveness.expire(due, 0) && liveness.is_cut_off(&node));
         assert!(!liveness.take_dirty().is_empty());
         assert_eq!(
-            (liveness.next_deadline(), liveness.expire(due)),
+            (liveness.next_deadline(), liveness.expire(due, 0)),
             (None, false)
         );
         liveness.on_connected(node.clone(), addr());

@@ -17,11 +17,18 @@ const POSTPONE_MS: u64 = 50;
 /// How long the nodes may boot later than a quorum of managers and keep their tasks, in ms. Covers
 /// a file system check, or an access point that boots too.
 const BOOT_GRACE_MS: u64 = 60_000;
+/// What each step of an overload adds to that, in ms. It is more than [`OVERLOAD_WAIT_MS`], because
+/// after a blackout every node needs all its handshakes at once.
+const OVERLOAD_BOOT_GRACE_MS: u64 = 30_000;
+/// Interval at which a leader examines whether an overload still lengthens the boot grace, in ms.
+const BOOT_POSTPONE_MS: u64 = 1_000;
 
 /// The time after this node's boot in which others may still be booting, because the whole site
 /// lost power.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum BootGrace {
+    /// Only the agent has restarted.
+    NoBoot,
     /// It begins when there is a leader.
     Pending,
     Until(Millis),
@@ -32,18 +39,28 @@ impl BootGrace {
         if has_booted {
             Self::Pending
         } else {
-            Self::Until(Millis(0))
+            Self::NoBoot
         }
     }
 
-    /// Begins the time unless it has begun, and returns its end.
-    pub(super) fn begin(&mut self, now: Millis) -> Millis {
-        let until = match *self {
-            Self::Pending => now.plus(BOOT_GRACE_MS),
-            Self::Until(until) => until,
+    /// Begins the time unless it has begun.
+    pub(super) fn begin(&mut self, now: Millis) {
+        if matches!(self, Self::Pending) {
+            *self = Self::Until(now.plus(BOOT_GRACE_MS));
+        }
+    }
+
+    /// Returns until when late nodes certainly keep their tasks, or `None` if the time is over.
+    /// An overload adds to it in short steps, so that the wait ends when the overload does.
+    fn deadline(self, now: Millis, slowdown: u64) -> Option<Millis> {
+        let Self::Until(until) = self else {
+            return None;
         };
-        *self = Self::Until(until);
-        until
+        if now < until {
+            return Some(until);
+        }
+        let lengthened = until.plus((slowdown - 1) * OVERLOAD_BOOT_GRACE_MS);
+        (now < lengthened).then(|| now.plus(BOOT_POSTPONE_MS))
     }
 }
 
@@ -54,13 +71,18 @@ impl Engine {
         self.gossip.as_ref().map_or(1, |it| it.slowdown())
     }
 
+    /// Returns how much longer a silent node keeps its tasks because of an overload, in ms.
+    fn overload_ms(&self) -> u64 {
+        (self.slowdown() - 1) * OVERLOAD_WAIT_MS
+    }
+
     /// Makes a new leader that has just booted wait for the nodes that have tasks, and that it has
     /// not heard since.
     pub(super) fn wait_for_late_nodes(&mut self, now: Millis) {
-        let until = self.boot_grace.begin(now);
-        if until <= now {
+        self.boot_grace.begin(now);
+        let Some(until) = self.boot_grace.deadline(now, self.slowdown()) else {
             return;
-        }
+        };
         let is_late = |id: &&NodeId| {
             !self.liveness.is_up(id)
                 && !self.liveness.is_gone(id)
@@ -90,8 +112,7 @@ impl Engine {
         gossip.watch_for_return(now, node, &managers);
         // Wait only for nodes in the cluster state, because a member could invent others.
         let cluster = self.state.node(node).and(self.state.cluster());
-        let overload_ms = (gossip.slowdown() - 1) * OVERLOAD_WAIT_MS;
-        let wait_ms = cluster.map_or(0, |it| it.patience_ms().max(overload_ms));
+        let wait_ms = cluster.map_or(0, |it| it.patience_ms().max(self.overload_ms()));
         if wait_ms > 0 {
             self.liveness.mark_stalled(node, now.plus(wait_ms));
         }
@@ -143,7 +164,12 @@ impl Engine {
         let is_hidden = |node: &NodeId| self.outages.may_hide_return(now, node);
         self.liveness
             .postpone(now, now.plus(POSTPONE_MS), is_hidden);
-        if self.liveness.expire(now) {
+        if let Some(until) = self.boot_grace.deadline(now, self.slowdown()) {
+            // A node that is in an outage has been up since the boot, so it is not booting.
+            let is_late = |node: &NodeId| self.outages.silence_ms(now, node).is_none();
+            self.liveness.postpone(now, until, is_late);
+        }
+        if self.liveness.expire(now, self.overload_ms()) {
             self.on_liveness_changed();
         }
     }

@@ -11,6 +11,7 @@ mod memory;
 mod multi_node;
 mod net;
 mod networks;
+mod overload;
 mod projects;
 mod records;
 mod reports;

@@ -427,6 +427,14 @@ impl SimNetwork {
         }
     }
 
+    /// Advances the simulation by `millis`, of which the nodes get the processor for a hundredth.
+    pub(super) fn run_overloaded(&mut self, millis: u64) {
+        for _ in 0..millis / 1_000 {
+            self.now = self.now.plus(990);
+            self.run(10);
+        }
+    }
+
     fn execute(&mut self) {
         let now = self.now;
         for number in self.powered_on() {

@@ -1,0 +1,75 @@
+//! Tests that an overload lengthens each wait for an absent node, and that each wait still ends.
+
+use super::net::SimNetwork;
+use super::*;
+
+const NODES: usize = 11;
+const LEADER: usize = 1;
+const ABSENT: usize = NODES;
+
+#[derive(Clone, Copy, Debug)]
+enum Absence {
+    AfterBlackout,
+    AfterLeadersRestart,
+    AnnouncedRestart,
+}
+
+/// Returns a swarm that had one task on each node, and now lacks one node.
+fn swarm_with(absence: Absence) -> SimNetwork {
+    let mut net = SimNetwork::cluster(1, NODES - 1);
+    net.create("web", NODES as u64);
+    net.run(2_000);
+    assert_eq!(net.tasks_per_node(), [1; NODES]);
+    match absence {
+        Absence::AfterBlackout => {
+            (1..=NODES).for_each(|number| net.power_off(number));
+            (1..ABSENT).for_each(|number| net.power_on(number));
+        }
+        Absence::AfterLeadersRestart => {
+            net.power_off(ABSENT);
+            // The others restart too, or they would tell the leader of the absent node.
+            (1..ABSENT).for_each(|number| net.restart(number));
+        }
+        Absence::AnnouncedRestart => {
+            net.node(ABSENT).input(Input::BackSoon);
+            net.node(ABSENT).input(Input::Stopping);
+            net.run(100);
+            net.power_off(ABSENT);
+        }
+    }
+    net.run(2_000);
+    net
+}
+
+fn is_replaced(net: &mut SimNetwork) -> bool {
+    net.tasks_per_node().iter().sum::<usize>() == NODES
+}
+
+#[test]
+fn an_overload_lengthens_each_wait_for_an_absent_node() {
+    for (absence, normal_ms, extra_ms_max) in [
+        (Absence::AfterBlackout, 60_000, 210_000),
+        (Absence::AfterLeadersRestart, 10_000, 35_000),
+        (Absence::AnnouncedRestart, 30_000, 35_000),
+    ] {
+        let mut net = swarm_with(absence);
+        net.run(normal_ms + 2_000);
+        assert!(is_replaced(&mut net), "{absence:?} without an overload");
+
+        let mut net = swarm_with(absence);
+        net.run_overloaded(normal_ms + 4_000);
+        assert!(net.node(LEADER).engine.slowdown() > 1, "{absence:?}");
+        assert!(!is_replaced(&mut net), "{absence:?} in an overload");
+        net.run_overloaded(extra_ms_max);
+        assert!(is_replaced(&mut net), "{absence:?} in an endless overload");
+    }
+}
+
+#[test]
+fn the_wait_after_a_blackout_ends_with_the_overload() {
+    let mut net = swarm_with(Absence::AfterBlackout);
+    net.run_overloaded(70_000);
+    assert!(!is_replaced(&mut net));
+    net.run(60_000);
+    assert!(is_replaced(&mut net));
+}
