@@ -87,6 +87,12 @@ impl Gossip {
             let root = root_hash(&self.bucket_hashes());
             self.send(contact, &GossipMessage::RootHash(root));
         }
+        // The comparison that has just run left out this member's record, because the member was
+        // down. In an overload, the record can wait for the regular one.
+        if !is_allowed && self.swim.slowdown() == 1 {
+            let soon = Some(now.plus(JOIN_SYNC_GAP_MS));
+            self.anti_entropy.next_at = self.anti_entropy.next_at.min(soon);
+        }
     }
 
     pub(super) fn sync_with_trusted_soon(&mut self, now: Millis) {

@@ -180,7 +180,32 @@ impl Swim {
             } else {
                 self.pace.note_late()
             }
+            self.repeat_suspicion(&packet.src);
         }
+    }
+
+    /// Tells a member that has answered a probe that it is still suspected, so that it refutes that.
+    ///
+    /// The member may have missed the rumour in a stall. Nothing else is sure to end the suspicion:
+    /// only the node that raised it has a timer, and loses that when it renews its identity.
+    fn repeat_suspicion(&mut self, responder: &Identity) {
+        let member = self.member(&responder.node);
+        let Some(suspect) = member.filter(|member| member.state() == State::Suspect) else {
+            return;
+        };
+        let header = foca::Header {
+            src: self.me().clone(),
+            // `foca` hides this node's incarnation, and the recipient keeps a higher one that it knows.
+            src_incarnation: 0,
+            dst: suspect.id().clone(),
+            message: Message::Gossip,
+        };
+        let mut bytes = vec![VERSION];
+        // Encoding into a vector cannot fail.
+        let _ = PostcardCodec.encode_header(&header, &mut bytes);
+        bytes.extend(1_u16.to_be_bytes());
+        let _ = PostcardCodec.encode_member(suspect, &mut bytes);
+        self.output.datagrams.push((header.dst.contact(), bytes));
     }
 
     /// Fires the indirect probe timer early for a member that has responded. No indirect probe is

@@ -4,6 +4,7 @@ mod large_cluster;
 mod malicious;
 mod net;
 mod reach;
+mod recovery;
 
 use super::*;
 use net::{FakeKeys, SimNetwork, addr, body, node_id};
