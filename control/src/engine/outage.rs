@@ -168,6 +168,12 @@ impl Engine {
             // A node that is in an outage has been up since the boot, so it is not booting.
             let is_late = |node: &NodeId| self.outages.silence_ms(now, node).is_none();
             self.liveness.postpone(now, until, is_late);
+            // The handshakes after a blackout also silence nodes that have been up, so in an
+            // overload those wait as long as the late ones.
+            if self.slowdown() > 1 {
+                let next_check = now.plus(BOOT_POSTPONE_MS);
+                self.liveness.postpone(now, next_check, |_| true);
+            }
         }
         if self.liveness.expire(now, self.overload_ms()) {
             self.on_liveness_changed();

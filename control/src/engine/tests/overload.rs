@@ -73,3 +73,26 @@ fn the_wait_after_a_blackout_ends_with_the_overload() {
     net.run(60_000);
     assert!(is_replaced(&mut net));
 }
+
+#[test]
+fn a_node_that_was_up_after_a_blackout_waits_only_in_an_overload() {
+    let swarm_after_blackout = || {
+        let mut net = swarm_with(Absence::AfterBlackout);
+        net.power_on(ABSENT);
+        net.run(10_000);
+        assert_eq!(net.tasks_per_node(), [1; NODES]);
+        net
+    };
+    let mut net = swarm_after_blackout();
+    net.power_off(ABSENT);
+    net.run(10_000);
+    assert!(is_replaced(&mut net), "without an overload");
+
+    let mut net = swarm_after_blackout();
+    net.run_overloaded(10_000);
+    net.power_off(ABSENT);
+    net.run_overloaded(100_000);
+    assert!(!is_replaced(&mut net), "in an overload");
+    net.run_overloaded(160_000);
+    assert!(is_replaced(&mut net), "in an endless overload");
+}
