@@ -18,7 +18,10 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(1800);
 pub(crate) fn measure(report: &mut Report) {
     let mut command = Command::new("cargo");
     let args = ["test", "--locked", "-p", "skep-tests", "--test", "cluster"];
-    let tests = ["pairs_of_a_network_meet", "no_request_is_lost"];
+    let tests = [
+        "networks_are_isolated_and_dns_tracks_tasks",
+        "no_request_fails_during_scaling_and_rolling_updates",
+    ];
     command
         .current_dir(root())
         .env("SKEP_CROWD", CLUSTER_SHAPE)
@@ -28,6 +31,10 @@ pub(crate) fn measure(report: &mut Report) {
         .args(tests);
     let output = run_with_timeout(TEST_TIMEOUT, &mut command);
     output.ok();
+    // A filter that matches no test is no error to Cargo.
+    for test in tests {
+        assert!(output.out.contains(test), "{test} did not run: {output}");
+    }
     let shares = output.err.lines().filter_map(|line| {
         let (share, _) = line.strip_prefix("share ")?.split_once(' ')?;
         share.parse::<f64>().ok()
