@@ -32,6 +32,8 @@ pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(250);
 /// Maximum backoff. Together with [`HANDSHAKE_TIMEOUT`], it bounds the time to reconnect to a node
 /// that is back.
 pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// Maximum pause between attempts to replace a connection that works, but has an old certificate.
+pub(crate) const REDIAL_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Number of failed dials after which a node is searched for with mDNS.
 pub(crate) const MDNS_AFTER_FAILURES: u32 = 2;
 /// A handshake that begins within this time of another's end counts as a simultaneous dial from both

@@ -62,49 +62,51 @@ async fn run(shared: Arc<Shared>, peer: Arc<PeerEntry>) {
     }
 }
 
-/// Maximum attempts to replace a connection. Each takes a handshake timeout if the peer does not
-/// respond.
-const REDIALS_MAX: usize = 8;
-
 /// Replaces, in the background, a connection that was made with an older certificate. The old one
 /// is used until the new one is ready.
 pub(crate) fn spawn_redial(shared: &Arc<Shared>, peer: &Arc<PeerEntry>) {
     // Boxed because this is recursive: the new connection may need replacing too.
-    let task: Pin<Box<dyn Future<Output = ()> + Send>> =
+    let redial: Pin<Box<dyn Future<Output = ()> + Send>> =
         Box::pin(redial(shared.clone(), peer.clone()));
-    skep_base::threads::spawn(task).detach();
+    skep_base::threads::spawn(redial).detach();
 }
 
+/// Tries for as long as the old connection lasts, because nothing else would show the peer the new
+/// certificate. The peer may refuse it until it has heard of a new CA, or has renewed its own.
 async fn redial(shared: Arc<Shared>, peer: Arc<PeerEntry>) {
-    for _ in 0..REDIALS_MAX {
-        let Some(link) = peer.link() else {
-            return;
+    let number = peer.state().dial.begin_redial();
+    let Some(link) = peer.link() else {
+        return;
+    };
+    // If another connection with the old certificate replaces this one, it gets a task of its own.
+    let is_wanted = || {
+        let is_latest = peer.state().dial.latest_redial == number;
+        is_latest
+            && link.is_current()
+            && link.connection.close_reason().is_none()
+            && shared.tls().is_some_and(|tls| tls.leaf != link.local_cert)
+    };
+    let mut backoff = Duration::ZERO;
+    while is_wanted() {
+        // The peer must not treat this as a simultaneous dial.
+        let earliest = Instant::now().max(link.established + limits::SIMULTANEOUS_DIAL);
+        let jitter = Duration::from_millis(u64::from(random_byte()));
+        let closed = async {
+            link.connection.closed().await;
         };
-        let Some(tls_state) = shared.tls() else {
+        or(sleep_until(earliest + backoff + jitter), closed).await;
+        if !is_wanted() {
             return;
-        };
-        if link.local_cert == tls_state.leaf {
-            return;
-        }
-        // Add jitter, and wait long enough that the peer does not treat this as a simultaneous
-        // dial.
-        let pause = limits::SIMULTANEOUS_DIAL + Duration::from_millis(u64::from(random_byte()));
-        sleep_until(
-            link.established
-                .max(Instant::now() - limits::SIMULTANEOUS_DIAL)
-                + pause,
-        )
-        .await;
-        if !link.is_current() {
-            // The connection that replaced it may also use the old certificate.
-            continue;
         }
         match connect(&shared, &peer, link.remote()).await {
             // It may still lose the tie-break for simultaneous dials.
             Ok(link) => shared.register(link).await,
-            // The old connection still works.
-            Err(error) => log::info!("node {}: failed to reconnect: {error}", peer.node),
+            Err(error) if backoff.is_zero() => {
+                log::info!("node {}: failed to reconnect: {error}", peer.node);
+            }
+            Err(_) => {}
         }
+        backoff = (backoff * 2).clamp(limits::BACKOFF_MIN, limits::REDIAL_BACKOFF_MAX);
     }
 }
 

@@ -67,9 +67,17 @@ pub(super) struct DialState {
     pub(super) is_running: bool,
     pub(crate) failures: u32,
     pub(super) not_before: Instant,
+    /// The number of the latest task that replaces the connection. Earlier ones end.
+    latest_redial: u64,
 }
 
 impl DialState {
+    /// Returns the number of a new task that replaces the connection.
+    fn begin_redial(&mut self) -> u64 {
+        self.latest_redial += 1;
+        self.latest_redial
+    }
+
     /// Returns all candidate addresses, without duplicates.
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         let mut addrs = vec![self.advertised];
@@ -128,6 +136,7 @@ impl PeerEntry {
                     is_running: false,
                     failures: 0,
                     not_before: Instant::now(),
+                    latest_redial: 0,
                 },
                 waiters: Vec::new(),
             }),

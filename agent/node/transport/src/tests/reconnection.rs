@@ -190,6 +190,26 @@ fn ca_rotation_under_traffic_loses_no_message() {
 }
 
 #[test]
+fn a_new_certificate_reaches_a_peer_that_refuses_it_for_a_while() {
+    smol::future::block_on(async {
+        let (old, one, two) = connected_pair([NodeRole::Manager; 2]).await;
+        let new = new_ca();
+        let both = trust(&[&old, &new], &[]);
+        let mut member = membership(&new, &one.key, NodeRole::Manager, NOW);
+        member.ca_certs_pem = both.ca_certs_pem.clone();
+        one.transport
+            .set_membership(Some(&member))
+            .expect("presents");
+        let leaf = one.transport.shared.tls().expect("a member").leaf.clone();
+        let is_renewed = || one.link_to(&two).expect("a connection").local_cert == leaf;
+        Timer::after(Duration::from_secs(5)).await;
+        assert!(!is_renewed(), "the peer does not trust the new CA yet");
+        two.transport.set_trust(&both).expect("trusts");
+        wait_until(is_renewed).await;
+    });
+}
+
+#[test]
 fn a_promotion_takes_effect_without_a_restart() {
     smol::future::block_on(async {
         let ca = new_ca();
