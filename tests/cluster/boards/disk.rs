@@ -1,11 +1,12 @@
 //! A node's small disk: slow, full or read-only, and its removal.
 
-use skep_tests::{Background, Client, Lan, Node, run, sample, until};
+use skep_tests::{Background, Client, Lan, Node, run, run_with_timeout, sample, until};
 use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A rate in bytes per second at which no image arrives within a test's timeouts.
 const CRAWL: u64 = 1000;
@@ -67,6 +68,56 @@ fn a_slow_disk_holds_back_a_load_while_the_api_answers() {
         load.output().contains("Loaded image").then_some(())
     });
     assert!(node.disk_written_bytes() - before > 10 * held_back);
+}
+
+/// The agent makes one change of its network at a time. On a board, such a change also waits for
+/// the kernel's network lock, which a test cannot hold without stopping the whole machine.
+#[test]
+fn an_owner_can_examine_a_board_while_a_change_of_its_network_hangs() {
+    const STUCK: &str = "changes of this node's network have taken over";
+    let mut node = node_with_disk();
+    node.boot();
+    node.load("busybox");
+    node.skep(&["swarm", "init"]).ok();
+    node.skep(&["run", "-d", "--name", "box", "busybox", "sleep", "600"])
+        .ok();
+    let hung = node.hang_disk();
+    let mut create = node.spawn_client(Client::Skep, &["network", "create", "new"]);
+    until("the agent waits", || waits_for_disk(&node).then_some(()));
+    let examine = |client, line: &str| {
+        let mut command = node.client_command(client);
+        run_with_timeout(Duration::from_secs(30), command.args(line.split(' ')))
+    };
+    until("info names the change", || {
+        let info = examine(Client::Docker, "info");
+        info.err.contains(STUCK).then_some(())
+    });
+    for client in Client::BOTH {
+        for line in [
+            "version",
+            "ps",
+            "container inspect box",
+            "logs box",
+            "images",
+            "node ls",
+            "service ls",
+            "events --since 1h --until 0s",
+        ] {
+            examine(client, line).ok();
+        }
+    }
+    for line in ["info", "status", "doctor"] {
+        let shown = examine(Client::Skep, line).to_string();
+        assert!(shown.contains(STUCK), "{shown}");
+    }
+    assert!(!create.has_exited(), "{}", create.output());
+
+    drop(hung);
+    until("the change ends", || create.has_exited().then_some(()));
+    until("the warning is gone", || {
+        let info = examine(Client::Docker, "info");
+        (info.code == 0 && !info.err.contains(STUCK)).then_some(())
+    });
 }
 
 #[test]

@@ -94,10 +94,10 @@ async fn version<B: System>(call: Call<B>) -> Result<Reply> {
 async fn info<B: Containers + Images + Membership + Peers + System>(
     call: Call<B>,
 ) -> Result<Reply> {
-    let mut node = call.node.info().await;
+    let mut warnings = call.node.warnings().await;
+    let node = call.node.info().await;
     let disk = call.node.disk_error().await;
-    node.warnings
-        .extend(disk.map(|text| format!("{}{text}", skep_base::error::DISK_WARNING)));
+    warnings.extend(disk.map(|text| format!("{}{text}", skep_base::error::DISK_WARNING)));
     let registries = call.node.images().registries();
     let proxies = registries.proxies().masked();
     let mut info = Info {
@@ -106,7 +106,7 @@ async fn info<B: Containers + Images + Membership + Peers + System>(
         no_proxy: proxies.no_proxy,
         registry_config: registry_config(registries),
         swarm: swarm_info(&call.node, &node).await,
-        ..host_info(&node)
+        ..host_info(&node, warnings)
     };
     for container in call.node.containers(false).await {
         info.containers += 1;
@@ -181,10 +181,10 @@ fn agent_info() -> Info {
     }
 }
 
-/// Returns [`agent_info`] with the members that describe the host and its kernel.
-fn host_info(node: &NodeInfo) -> Info {
+/// Returns [`agent_info`] with the members that describe the host and its kernel. What that
+/// kernel lacks is added to `warnings`.
+fn host_info(node: &NodeInfo, mut warnings: Vec<String>) -> Info {
     let controllers = node.controllers;
-    let mut warnings = node.warnings.clone();
     let missing = missing_controller_warnings(controllers, node.cgroup_version);
     warnings.extend(missing.into_iter().map(str::to_owned));
     if !node.ipv4_forwarding {
@@ -311,7 +311,7 @@ mod tests {
     use serde_json::{Value, json};
 
     fn machine_json(node: &NodeInfo) -> Value {
-        serde_json::to_value(host_info(node)).unwrap()
+        serde_json::to_value(host_info(node, Vec::new())).unwrap()
     }
 
     #[test]

@@ -36,8 +36,8 @@ pub struct NodeInfo {
     pub ipv4_forwarding: bool,
     /// The overlay's backing filesystem, by Docker's name (such as `extfs`).
     pub backing_filesystem: String,
-    /// Warnings for the operator, as complete sentences.
-    pub warnings: Vec<String>,
+    /// What the agent found wrong with the host at its start, as complete sentences.
+    pub setup_warnings: Vec<String>,
     pub swarm: SwarmInfo,
 }
 

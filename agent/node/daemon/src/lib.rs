@@ -303,7 +303,7 @@ fn open_container_socket(flags: &Flags, server: &mut Server) -> Option<StableApi
 /// Logs the version, the host name and any startup warnings.
 fn log_startup(facts: &NodeInfo) {
     log::info!("skep {} on {}", skep_base::VERSION, facts.hostname);
-    for warning in &facts.warnings {
+    for warning in &facts.setup_warnings {
         log::warn!("{}", warning.trim_start_matches("WARNING: "));
     }
 }

@@ -54,12 +54,12 @@ pub use overlay::userspace::{Forwarders, FrameSender};
 pub use removal::remove_all;
 pub use sandbox::etc_files::check_names;
 pub use sandbox::{AttachRequest, LiveContainer, Sandbox};
-use skep_base::mutex::lock;
 use skep_units::BridgeAddress;
 
-use controller::NetworkController;
+use controller::{NetworkController, SharedController};
 use kernel::address_watch::AddressWatch;
 use sandbox::etc_contents::HostFiles;
+use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Result};
 use skep_control::discovery::Routes;
 use skep_control::model::{
@@ -71,7 +71,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 /// The minimum interval between repair scans. State that another program removes is restored within
@@ -88,6 +88,9 @@ const ADDRESS_CHANGE_PAUSE: Duration = Duration::from_millis(500);
 /// engine sends one once the leader and the other nodes have responded, or eight seconds after it
 /// starts.
 const RESTORED_SERVICES_TTL: Duration = Duration::from_secs(15);
+
+/// How long the warnings wait for the controller. A container's attachment takes milliseconds.
+const WARNINGS_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The node's network configuration.
 #[derive(Clone, Debug)]
@@ -122,7 +125,7 @@ pub struct NetworkView {
 /// The node's network; clones share it.
 #[derive(Clone)]
 pub struct Network {
-    controller: Arc<Mutex<NetworkController>>,
+    controller: Arc<SharedController>,
 }
 
 impl Network {
@@ -132,7 +135,7 @@ impl Network {
         skep_base::threads::unblock(move || {
             let controller = NetworkController::open(&options, HostFiles::default(), now())?;
             Ok(Self {
-                controller: Arc::new(Mutex::new(controller)),
+                controller: Arc::new(SharedController::new(controller)),
             })
         })
         .await
@@ -144,7 +147,7 @@ impl Network {
         operation: impl FnOnce(&mut NetworkController) -> T + Send + 'static,
     ) -> T {
         let controller = Arc::clone(&self.controller);
-        skep_base::threads::unblock(move || operation(&mut lock(&controller))).await
+        skep_base::threads::unblock(move || controller.call(operation)).await
     }
 
     /// Sets up the network namespace of a container that is about to start.
@@ -388,16 +391,27 @@ impl Network {
         }
     }
 
-    /// Returns warnings for the operator, as complete sentences for `info`.
+    /// Returns warnings for the operator, as complete sentences for `info`. If the controller
+    /// stays busy, the only warning says so.
     pub async fn warnings(&self) -> Vec<String> {
-        self.with_controller(|controller| controller.warnings())
-            .await
+        // A request must not queue behind a call that hangs, or each would use up a pool thread.
+        if let Some(patience) = WARNINGS_WAIT_MAX.checked_sub(self.controller.busy_for()) {
+            let warnings = self.with_controller(|controller| controller.warnings());
+            if let Some(warnings) = with_timeout(patience, warnings).await {
+                return warnings;
+            }
+        }
+        vec![format!(
+            "WARNING: changes of this node's network have taken over {} s, and containers wait \
+             for them: if that lasts, `dmesg` may name a failing disk or network driver",
+            WARNINGS_WAIT_MAX.as_secs()
+        )]
     }
 }
 
 /// Reverts external changes to the kernel's state, periodically and when the node's addresses
 /// change, until the `Network` is dropped.
-async fn repair_loop(controller: Weak<Mutex<NetworkController>>, addresses: AddressWatch) {
+async fn repair_loop(controller: Weak<SharedController>, addresses: AddressWatch) {
     let (change_tx, changes) = smol::channel::bounded(1);
     // In a task of its own, so that a tick does not register the socket with the reactor again.
     let _watcher = skep_base::threads::spawn(async move {

@@ -74,7 +74,7 @@ async fn report<B: Events + Peers + System>(call: Call<B>) -> Result<Reply> {
     let latest = events.split_off(events.len().saturating_sub(EVENTS_MAX));
     Ok(response::json(&NodeReport {
         machine: threads::unblock(move || machine::inspect(&info.data_dir)).await,
-        warnings: info.warnings,
+        warnings: node.warnings().await,
         system_time: time::now(),
         events: latest.into_iter().map(event_body).collect(),
     }))

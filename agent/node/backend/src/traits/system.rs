@@ -4,8 +4,11 @@ use crate::{Handle, NodeInfo};
 
 /// What the agent reports about itself.
 pub trait System: Handle {
-    /// Returns the node's data for `info`, `version` and `ping`.
+    /// Returns the node's data. Every client begins with a ping, which reads it, so it must wait
+    /// neither for the disk nor for a change of the network.
     fn info(&self) -> later!(NodeInfo);
+    /// Returns all warnings for the operator, as complete sentences. That takes at most seconds.
+    fn warnings(&self) -> later!(Vec<String>);
     /// Counts an API response with this HTTP status.
     fn record_response(&self, status: u16);
 }

@@ -6,20 +6,23 @@ use skep_backend::{NodeInfo, System};
 impl System for Node {
     async fn info(&self) -> NodeInfo {
         let mut facts = self.subsystems.facts.clone();
-        facts
-            .warnings
-            .extend(self.executor().network().warnings().await);
-        let provision = self.subsystems.provision.as_ref();
-        facts.warnings.extend(crate::provision::warnings(provision));
-        facts.awaits_fleet = crate::provision::awaits_fleet(provision);
-        facts.warnings.extend(self.workflows.site.warnings());
-        facts.warnings.extend(skep_base::damage::warnings());
+        facts.awaits_fleet = crate::provision::awaits_fleet(self.subsystems.provision.as_ref());
         facts.ipv4_forwarding = crate::host::info::is_forwarding_enabled();
-        facts.warnings.extend(self.subsystems.swarm.clock_warning());
-        facts.warnings.extend(self.subsystems.swarm.name_warnings());
         facts.hostname = self.subsystems.swarm.hostname();
         facts.swarm = self.subsystems.swarm.facts().await;
         facts
+    }
+
+    async fn warnings(&self) -> Vec<String> {
+        let mut warnings = self.subsystems.facts.setup_warnings.clone();
+        warnings.extend(self.executor().network().warnings().await);
+        let provision = self.subsystems.provision.as_ref();
+        warnings.extend(crate::provision::warnings(provision));
+        warnings.extend(self.workflows.site.warnings());
+        warnings.extend(skep_base::damage::warnings());
+        warnings.extend(self.subsystems.swarm.clock_warning());
+        warnings.extend(self.subsystems.swarm.name_warnings());
+        warnings
     }
 
     fn record_response(&self, status: u16) {

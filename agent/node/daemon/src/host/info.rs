@@ -52,7 +52,7 @@ pub(crate) fn read(flags: &Flags) -> Result<NodeInfo> {
         available_cpus: skep_shim::cgroup::available_cpuset("cpuset.cpus"),
         available_mems: skep_shim::cgroup::available_cpuset("cpuset.mems"),
         ipv4_forwarding: is_forwarding_enabled(),
-        warnings,
+        setup_warnings: warnings,
         backing_filesystem: filesystem,
         ..NodeInfo::default()
     })

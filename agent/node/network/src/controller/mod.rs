@@ -12,6 +12,9 @@ mod connect;
 mod inspect;
 mod lan;
 mod links;
+mod shared;
+
+pub(crate) use shared::SharedController;
 
 use crate::Options;
 use crate::dns::{self, ContainerNamePublisher, Resolvers};

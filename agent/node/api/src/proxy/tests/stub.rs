@@ -116,6 +116,10 @@ impl System for Stub {
         info
     }
 
+    async fn warnings(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     empty! {
         fn record_response(u16);
     }
