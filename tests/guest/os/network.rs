@@ -2,7 +2,7 @@
 
 use super::{Board, finish};
 use skep_tests::sites::Channel;
-use skep_tests::{GUEST_TIMEOUT, System, within};
+use skep_tests::{GUEST_TIMEOUT, Node, System, within};
 use std::time::Instant;
 
 /// Returns a profile with a static address, and these further lines of `[ipv4]`.
@@ -112,6 +112,27 @@ fn a_board_ends_with_what_its_profiles_say_or_refuses_them() {
     board.write_profiles(&[("lan", &fixed), ("spare", dhcp)]);
     board.sh("skep os apply os").ok();
     assert!(answers(&board, "10.77.0.150") && !answers(&board, "10.77.0.100"));
+}
+
+#[test]
+fn a_static_address_is_refused_while_another_device_has_it() {
+    let board = Board::alone(System::Bookworm);
+    let printer = Node::prepare(&board.laptop.internet, "printer");
+    let address = printer.address().to_string();
+    board.write_profiles(&[("lan", &wired(&address, "gateway=10.77.0.1"))]);
+    let refused = board.sh("skep os apply os");
+    let reason = format!("already has the address {address}");
+    assert!(refused.exits(1).out.contains(&reason), "{refused}");
+    assert!(!refused.out.contains("changing"), "{refused}");
+    assert!(!refused.err.contains("Ctrl-C"), "{refused}");
+    assert_eq!(board.profiles(), "");
+
+    // The board's ARP cache still has the printer.
+    printer.disconnect();
+    let retried = board.sh("script -qec '$SKEP os apply --retry' /dev/null");
+    assert!(retried.ok().contains("1 of 1 boards updated"), "{retried}");
+    assert!(retried.out.contains("skep os apply --cancel"), "{retried}");
+    assert!(answers(&board, &address));
 }
 
 #[test]

@@ -10,13 +10,14 @@
 //! | `config_txt` | writes skep's block in the firmware's settings |
 //! | `wifi` | brings a board back that has lost its Wi-Fi |
 //! | `repair` | takes profiles from the card or a stick |
-//! | `profiles`, `nmcli`, `gateway` | what those know of the network |
+//! | `profiles`, `nmcli`, `gateway`, `arp` | what those know of the network |
 //! | `inventory` | describes the system |
 //! | `shell` | runs an admin's shell |
 //!
 //! All functions block. The caller must have checked that its agent is the machine's own, except for
 //! `inventory`. Errors are sentences for the owner.
 
+mod arp;
 mod config_txt;
 mod gateway;
 mod installation;

@@ -9,7 +9,7 @@
 use crate::nmcli::{self, Connection};
 use crate::profiles::{self, EXTENSION, VOLATILE_DIR};
 use crate::program::run;
-use crate::{gateway, write_synced};
+use crate::{arp, gateway, write_synced};
 use skep_control::keyfile::{Keyfile, Medium, StoredProfile};
 use skep_control::model::os::Profile;
 use std::collections::BTreeSet;
@@ -36,10 +36,13 @@ pub(crate) fn prepare(wanted: &[Profile]) -> Result<Vec<StoredProfile>, String> 
     for profile in wanted {
         let about = |reason| format!("{}: {reason}", profile.path());
         skep_control::keyfile::check_name(&profile.name).map_err(about)?;
-        let stored = Keyfile::parse(&profile.text)
-            .map_err(about)?
-            .stored(&profile.name, PRIORITY);
+        let keyfile = Keyfile::parse(&profile.text).map_err(about)?;
+        let addresses = keyfile.static_addresses();
+        let stored = keyfile.stored(&profile.name, PRIORITY);
         nmcli::verify_each_line(&stored.text).map_err(about)?;
+        if !profiles::is_stored(&stored) {
+            check_addresses_are_free(&addresses).map_err(about)?;
+        }
         checked.push(stored);
     }
     let is_current = |profile: &StoredProfile| {
@@ -50,6 +53,21 @@ pub(crate) fn prepare(wanted: &[Profile]) -> Result<Vec<StoredProfile>, String> 
     }
     nmcli::devices().map_err(|reason| format!("profiles need NetworkManager: {reason}"))?;
     Ok(checked)
+}
+
+/// Refuses a static address that another device has. The trial could pass with such an address,
+/// because the sender reaches whichever of the two devices has last responded to ARP.
+fn check_addresses_are_free(addresses: &[String]) -> Result<(), String> {
+    for address in addresses.iter().filter_map(|text| text.parse().ok()) {
+        arp::forget(address);
+        if let Some(mac) = arp::resolve(address, arp::ATTEMPTS_PER_RESOLUTION) {
+            return Err(format!(
+                "another device ({mac}) already has the address {address}: choose a free one, \
+                 outside the range that the router's DHCP server gives out"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Returns a note for each spare. After an error, the board has the profiles that it had before,

@@ -4,6 +4,7 @@ use crate::args::command::Invocation;
 use crate::client::host::Host;
 use crate::client::{Client, Query, RequestBody, RequestError, RequestResult};
 use crate::output::exit::{self, CliResult, Exit};
+use crate::term;
 use hyper::Method;
 use skep_control::model::UpgradeProgress;
 use skep_types::upgrade::{UpgradeState, UpgradeStatus};
@@ -80,10 +81,19 @@ impl Subject {
         let mut shown = Shown::default();
         let mut status: UpgradeStatus = inv.client.get_as(self.path)?;
         let mut answered = Instant::now();
+        let must_wait = |status: &UpgradeStatus| {
+            matches!(status.state, UpgradeState::Running | UpgradeState::Blocked)
+                && !inv.flags.bool("detach")
+        };
+        if must_wait(&status) && !inv.flags.bool("cancel") && term::stdin_is_terminal() {
+            exit::warn(&format!(
+                "Ctrl-C ends only this command. To end the {}, run \"{} --cancel\".",
+                self.noun, self.command
+            ));
+        }
         loop {
             exit::print(&shown.changes(self, &status))?;
-            let is_moving = matches!(status.state, UpgradeState::Running | UpgradeState::Blocked);
-            if !is_moving || inv.flags.bool("detach") {
+            if !must_wait(&status) {
                 exit::print_line(&self.summary(&status, inv.flags.bool("cancel"))?)?;
                 return Ok(status);
             }
