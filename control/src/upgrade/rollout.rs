@@ -265,6 +265,16 @@ impl Rollout {
         ))
     }
 
+    /// Returns a waiting worker that is neither ready nor down, as during a stall of its Wi-Fi. Such
+    /// a moment must not make a manager the first to try a release.
+    fn stalled_worker(&self, architecture: &str) -> Option<&Member> {
+        self.waiting().map(|(_, member)| member).find(|member| {
+            !member.is_manager
+                && member.state == NodeState::Unknown
+                && member.architecture == architecture
+        })
+    }
+
     /// Returns the nodes that go next, when it is no node's turn.
     ///
     /// # Errors
@@ -292,7 +302,15 @@ impl Rollout {
         let managers = managers.iter();
         let managers = managers.filter(|(_, it)| !(it.is_leader && leader_stays));
         // One that is up but cannot vote may need the new binary, and is the only one that can go.
-        if let Some((node, _)) = managers.min_by_key(|(_, it)| (it.is_voting, it.is_leader)) {
+        if let Some((node, manager)) = managers.min_by_key(|(_, it)| (it.is_voting, it.is_leader)) {
+            if !proven.contains(&manager.architecture)
+                && let Some(worker) = self.stalled_worker(&manager.architecture)
+            {
+                return Err(format!(
+                    "{} is not ready, and goes before the managers unless it is down",
+                    worker.hostname
+                ));
+            }
             return self.obstacle(node).map_or(Ok(vec![(*node).clone()]), Err);
         }
         let size = (self.members.len() / NODES_PER_BATCH_SLOT).clamp(BATCH_MIN, BATCH_MAX);

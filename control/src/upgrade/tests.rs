@@ -261,6 +261,25 @@ fn a_worker_that_is_off_follows_and_a_manager_that_is_off_holds_the_others() {
 }
 
 #[test]
+fn a_stall_of_the_first_worker_does_not_let_a_manager_go_first() {
+    for is_os_update in [false, true] {
+        for (state, order) in [(NodeState::Ready, "w0, m0"), (NodeState::Down, "m0")] {
+            let mut swarm = Swarm::new(1, 1);
+            swarm.is_os_update = is_os_update;
+            swarm.round(|| false);
+            swarm.member("w0").state = NodeState::Unknown;
+            assert_eq!(swarm.settle(), "");
+            assert!(matches!(swarm.rollout.phase(), Phase::Blocked(why) if why.contains("w0")));
+            swarm.member("w0").state = state;
+            assert_eq!(swarm.settle(), order);
+        }
+    }
+    let mut swarm = Swarm::new(1, 2);
+    swarm.member("w0").state = NodeState::Unknown;
+    assert_eq!(swarm.settle(), "w1, m0");
+}
+
+#[test]
 fn a_node_that_never_returns_from_its_trial_halts_the_rollout() {
     let mut swarm = Swarm::new(1, 2);
     while swarm.reports.get(&"w0".into()) != Some(&UpgradeReport::Trying) {
