@@ -36,6 +36,11 @@ pub(crate) fn prepare(lines: &str) -> Result<Option<String>, String> {
                 .to_owned(),
         );
     }
+    if !path.exists() {
+        return Err(format!(
+            "the board has no {PATH}: take config.txt out of the release, or skip this board"
+        ));
+    }
     let old = std::fs::read_to_string(path).map_err(failed("read", path))?;
     Ok(Some(with_block(&old, lines)).filter(|new| *new != old))
 }
