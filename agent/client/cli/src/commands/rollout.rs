@@ -18,6 +18,8 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(20);
 const OUTAGE_MAX: Duration = Duration::from_secs(600);
 /// An outage that lasts this long is shown.
 const OUTAGE_SHOWN: Duration = Duration::from_secs(10);
+/// How often a reason to wait is printed while only its numbers change, as a replica's lag does.
+const NUMBERS_INTERVAL: Duration = Duration::from_secs(30);
 /// The flags that change a rollout that exists.
 const ACTIONS: [&str; 3] = ["cancel", "retry", "skip-failed"];
 
@@ -92,7 +94,7 @@ impl Subject {
             ));
         }
         loop {
-            exit::print(&shown.changes(self, &status))?;
+            exit::print(&shown.changes(self, &status, Instant::now()))?;
             if !must_wait(&status) {
                 exit::print_line(&self.summary(&status, inv.flags.bool("cancel"))?)?;
                 return Ok(status);
@@ -127,19 +129,28 @@ impl Subject {
         }
     }
 
-    /// Returns a sentence about the rollout if it is halted. A leader that is too old has none.
-    pub(super) fn describe_halt(&self, client: &Client) -> Option<String> {
-        let status: UpgradeStatus = client.get_as(self.path).ok()?;
-        let mut nodes = status.nodes.iter();
-        let failed = nodes.find(|node| matches!(node.progress, UpgradeProgress::Failed(_)))?;
-        (status.state == UpgradeState::Halted).then(|| {
-            format!(
-                "the {} is halted, because it has failed on {}: `{}` shows why, and how to go on",
-                self.noun,
-                skep_control::model::clean_name(&failed.hostname),
-                self.command
-            )
-        })
+    /// Returns what an owner must know of the rollout. A leader that is too old has none.
+    pub(super) fn warning(&self, client: &Client) -> Option<String> {
+        self.describe(&client.get_as(self.path).ok()?)
+    }
+
+    /// Returns a sentence if the rollout is halted, or if it may have taken a node off the network.
+    fn describe(&self, status: &UpgradeStatus) -> Option<String> {
+        let Self { noun, command, .. } = self;
+        let first_with = |is_wanted: fn(&UpgradeProgress) -> bool| {
+            let node = status.nodes.iter().find(|node| is_wanted(&node.progress))?;
+            Some(skep_control::model::clean_name(&node.hostname))
+        };
+        if status.state == UpgradeState::Halted {
+            let name = first_with(|progress| matches!(progress, UpgradeProgress::Failed(_)))?;
+            return Some(format!(
+                "the {noun} is halted, because it has failed on {name}: `{command}` shows why, and how to go on"
+            ));
+        }
+        let name = first_with(|progress| *progress == UpgradeProgress::Trying)?;
+        Some(format!(
+            "{name} has its turn in the {noun}, and may be down meanwhile: leave it on, and follow that with `{command}`"
+        ))
     }
 
     fn poll(&self, host: &Host) -> RequestResult<UpgradeStatus> {
@@ -196,11 +207,12 @@ impl Subject {
 struct Shown {
     nodes: BTreeMap<String, UpgradeProgress>,
     message: String,
+    message_shown_at: Option<Instant>,
 }
 
 impl Shown {
     /// Returns the lines for what has changed, with the turns that ended before those that began.
-    fn changes(&mut self, subject: &Subject, status: &UpgradeStatus) -> String {
+    fn changes(&mut self, subject: &Subject, status: &UpgradeStatus, now: Instant) -> String {
         let mut nodes: Vec<_> = status.nodes.iter().collect();
         nodes.sort_by_key(|node| (node.progress.is_active(), &node.hostname));
         let mut text = String::new();
@@ -225,14 +237,75 @@ impl Shown {
             };
             text += &format!("{}: {state}\n", node.hostname);
         }
-        if self.message != status.message && !status.message.is_empty() {
-            text += &format!("Waiting: {}\n", status.message);
+        if self.is_news(&status.message, now) {
+            self.message.clone_from(&status.message);
+            self.message_shown_at = Some(now);
+            if !status.message.is_empty() {
+                text += &format!("Waiting: {}\n", status.message);
+            }
         }
-        self.message.clone_from(&status.message);
         text
+    }
+
+    fn is_news(&self, message: &str, now: Instant) -> bool {
+        let words = |text: &str| text.replace(|letter: char| letter.is_ascii_digit(), "");
+        let is_old = |shown_at| now - shown_at >= NUMBERS_INTERVAL;
+        words(message) != words(&self.message)
+            || message != self.message && self.message_shown_at.is_none_or(is_old)
     }
 }
 
 fn is_done(progress: &UpgradeProgress) -> bool {
     *progress == UpgradeProgress::Upgraded
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::os::SUBJECT;
+    use skep_types::upgrade::NodeUpgrade;
+
+    fn status(state: UpgradeState, progress: UpgradeProgress) -> UpgradeStatus {
+        let node = NodeUpgrade {
+            hostname: "pi2".to_owned(),
+            progress,
+            ..NodeUpgrade::default()
+        };
+        UpgradeStatus {
+            state,
+            nodes: vec![node],
+            ..UpgradeStatus::default()
+        }
+    }
+
+    #[test]
+    fn an_owner_is_warned_of_a_halt_and_of_a_board_in_its_turn() {
+        let describe = |state, progress| SUBJECT.describe(&status(state, progress));
+        let failed = UpgradeProgress::Failed("no room".to_owned());
+        let halt = describe(UpgradeState::Halted, failed).unwrap();
+        assert!(halt.contains("has failed on pi2"), "{halt}");
+        let turn = describe(UpgradeState::Running, UpgradeProgress::Trying).unwrap();
+        assert!(turn.starts_with("pi2 has its turn"), "{turn}");
+        let fetching = describe(UpgradeState::Running, UpgradeProgress::Fetching);
+        let complete = describe(UpgradeState::Complete, UpgradeProgress::Upgraded);
+        assert_eq!((fetching, complete), (None, None));
+    }
+
+    #[test]
+    fn a_reason_in_which_only_a_number_changes_is_repeated_slowly() {
+        let start = Instant::now();
+        let mut shown = Shown::default();
+        for (second, message, is_printed) in [
+            (0, "it lags by 10s", true),
+            (1, "it lags by 11s", false),
+            (30, "it lags by 40s", true),
+            (31, "a task is starting", true),
+            (90, "a task is starting", false),
+        ] {
+            let mut status = status(UpgradeState::Running, UpgradeProgress::Waiting);
+            status.message = message.to_owned();
+            let text = shown.changes(&SUBJECT, &status, start + Duration::from_secs(second));
+            assert_eq!(text.contains(message), is_printed, "{second}: {text}");
+        }
+    }
 }

@@ -150,8 +150,8 @@ fn list(inv: &Invocation) -> CliResult {
     let format = LISTING.resolve_format(inv.flags.str("format"), false);
     LISTING.print(&format, &rows.collect::<Vec<_>>())?;
     warn_of_notes(&boards);
-    if let Some(halt) = SUBJECT.describe_halt(&inv.client) {
-        exit::warn(&format!("WARNING: {halt}"));
+    if let Some(warning) = SUBJECT.warning(&inv.client) {
+        exit::warn(&format!("WARNING: {warning}"));
     }
     Ok(())
 }

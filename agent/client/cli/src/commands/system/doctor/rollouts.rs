@@ -8,7 +8,7 @@ use crate::commands::{os, upgrade};
 pub(super) fn check(findings: &mut Findings, client: &Client) {
     let subjects: [(&str, &Subject); 2] = [("upgrade", &upgrade::SUBJECT), ("os", &os::SUBJECT)];
     for (name, subject) in subjects {
-        if let Some(text) = subject.describe_halt(client) {
+        if let Some(text) = subject.warning(client) {
             findings.add(Severity::Warning, name, &text);
         }
     }
