@@ -392,7 +392,7 @@ impl Network {
     }
 
     /// Returns warnings for the operator, as complete sentences for `info`. If the controller
-    /// stays busy, the only warning says so.
+    /// stays busy, returns one warning about that instead.
     pub async fn warnings(&self) -> Vec<String> {
         // A request must not queue behind a call that hangs, or each would use up a pool thread.
         if let Some(patience) = WARNINGS_WAIT_MAX.checked_sub(self.controller.busy_for()) {

@@ -72,7 +72,7 @@ pub(crate) fn spawn_redial(shared: &Arc<Shared>, peer: &Arc<PeerEntry>) {
 }
 
 /// Tries for as long as the old connection lasts, because nothing else would show the peer the new
-/// certificate. The peer may refuse it until it has heard of a new CA, or has renewed its own.
+/// certificate. The peer may refuse it until it trusts a new CA, or has renewed its own.
 async fn redial(shared: Arc<Shared>, peer: Arc<PeerEntry>) {
     let number = peer.state().dial.begin_redial();
     let Some(link) = peer.link() else {
