@@ -1,6 +1,7 @@
 //! Resolves a host and opens a TCP connection to the first address that answers.
 
 use crate::error::{Error, Result};
+use crate::lookup::lookup_by_system;
 use crate::timeout::timeout_after;
 use smol::{
     Timer,
@@ -10,7 +11,7 @@ use smol::{
 };
 use std::{
     io,
-    net::{IpAddr, SocketAddr, ToSocketAddrs as _, UdpSocket},
+    net::{IpAddr, SocketAddr, UdpSocket},
     task::Poll,
     time::Duration,
 };
@@ -115,23 +116,10 @@ async fn lookup_host(host: &str, port: u16) -> Result<Vec<SocketAddr>> {
         return Err(Error::internal("network is unreachable"));
     }
     let resolved = resolve_on_thread(host.to_owned(), port).await;
-    resolved.map_err(|error| match classify_lookup_error(error) {
+    resolved.map_err(|error| match error {
         error if error.kind() == io::ErrorKind::NotFound => Error::internal("no such host"),
         error => Error::internal(error.to_string()),
     })
-}
-
-/// Gives the kind `NotFound` to the C library's error for an unknown name. The standard library
-/// discards the code of `getaddrinfo`, so only the text of `gai_strerror` identifies it.
-fn classify_lookup_error(error: io::Error) -> io::Error {
-    /// `EAI_NONAME` in glibc and in musl.
-    const UNKNOWN_NAME: [&str; 2] = ["Name or service not known", "Name does not resolve"];
-    let text = error.to_string();
-    match text.strip_prefix("failed to lookup address information: ") {
-        Some(reason) if UNKNOWN_NAME.contains(&reason) => io::ErrorKind::NotFound.into(),
-        Some(reason) => io::Error::other(reason),
-        None => error,
-    }
 }
 
 /// Returns true if `/etc/hosts` lists `name`, so that it resolves without a network.
@@ -151,7 +139,7 @@ async fn resolve_on_thread(host: String, port: u16) -> io::Result<Vec<SocketAddr
     thread.spawn(move || {
         let addresses = match RESOLVER.get() {
             Some(resolver) => resolver(&host, port),
-            None => (host, port).to_socket_addrs().map(Vec::from_iter),
+            None => lookup_by_system(&host, port),
         };
         // The caller may have timed out.
         let _ = sender.try_send(addresses);

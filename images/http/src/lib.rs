@@ -20,6 +20,7 @@ mod dial;
 mod error;
 mod file_server;
 mod keep_alive;
+mod lookup;
 mod proxy;
 mod sender;
 mod stream;
@@ -35,6 +36,7 @@ pub use client::{Client, ContactState, HttpRequest, HttpResponse, UploadBody, po
 pub use dial::{Resolver, is_in_hosts_file, set_resolver};
 pub use error::{Error, Kind, Result};
 pub use file_server::{FileError, FileServer, Remainder, SmallFile};
+pub use lookup::lookup_by_system;
 pub use proxy::Proxies;
 pub use sender::{RequestSender, handshake};
 pub use stream::{HttpStream, http_stream};

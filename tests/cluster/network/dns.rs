@@ -33,6 +33,40 @@ fn a_node_joins_a_manager_by_its_mdns_name() {
     assert_eq!(cluster[1].info("{{.Swarm.LocalNodeState}}"), "active");
 }
 
+/// Answers each query for an A record with 127.0.0.1, and all others with the response code in its
+/// argument.
+const HALF_RESOLVER: &str = r#"
+    use Socket qw(:all);
+    socket(S, PF_INET, SOCK_DGRAM, 0) && bind(S, sockaddr_in(53, INADDR_LOOPBACK)) or die $!;
+    while (my $from = recv(S, my $query, 1500, 0)) {
+        my $question = substr($query, 12, index($query, "\0", 12) - 12 + 5);
+        my $is_a = substr($question, -4, 2) eq "\0\1" ? 1 : 0;
+        my $answer = $is_a ? pack("nnnNn", 0xc00c, 1, 1, 10, 4) . INADDR_LOOPBACK : "";
+        my $head = pack("n5", 0x8180 + ($is_a ? 0 : $ARGV[0]), 1, $is_a, 0, 0);
+        send(S, substr($query, 0, 2) . $head . $question . $answer, 0, $from);
+    }"#;
+
+#[test]
+fn an_ipv4_address_is_used_although_the_query_for_ipv6_fails() {
+    let mut node = Node::prepare(&Arc::new(Lan::new()), "one");
+    let file = node.dir().join("resolv.conf");
+    fs::write(
+        &file,
+        "nameserver 127.0.0.1\noptions timeout:1 attempts:1\n",
+    )
+    .unwrap();
+    node.set_private_mounts(&format!("mount --bind {} /etc/resolv.conf", file.display()));
+    node.start_agent();
+    // NXDOMAIN, SERVFAIL and REFUSED.
+    for code in ["3", "2", "5"] {
+        let _resolver = node.spawn(&["perl", "-e", HALF_RESOLVER, code]);
+        until(&format!("the agent dials despite the code {code}"), || {
+            let pulled = node.skep(&["pull", "registry.lan:5000/web"]);
+            pulled.err.contains("dial tcp 127.0.0.1:5000").then_some(())
+        });
+    }
+}
+
 #[test]
 fn containers_get_the_resolvers_that_arrive_after_their_start() {
     let mut node = Node::prepare(&Arc::new(Lan::new()), "one");

@@ -7,7 +7,7 @@
 use crate::mdns;
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, TYPE};
-use skep_http::is_in_hosts_file;
+use skep_http::{is_in_hosts_file, lookup_by_system};
 use smol::Timer;
 use smol::future::FutureExt as _;
 use smol::net::UdpSocket;
@@ -22,7 +22,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(450);
 
 /// Resolves `HOST:PORT`. Blocks.
 pub fn resolve_address(text: &str) -> io::Result<Vec<SocketAddr>> {
-    let split = text.rsplit_once(':').filter(|(name, _)| is_mdns_name(name));
+    let split = text.rsplit_once(':').filter(|_| !text.starts_with('['));
     match split.and_then(|(name, port)| Some((name, port.parse().ok()?))) {
         Some((name, port)) => resolve_host(name, port),
         None => text.to_socket_addrs().map(Vec::from_iter),
@@ -31,7 +31,7 @@ pub fn resolve_address(text: &str) -> io::Result<Vec<SocketAddr>> {
 
 /// Resolves a host name or an IP address. Blocks.
 pub fn resolve_host(name: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
-    let by_system = || (name, port).to_socket_addrs().map(Vec::from_iter);
+    let by_system = || lookup_by_system(name, port);
     let name = name.trim_end_matches('.');
     if !is_mdns_name(name) || is_in_hosts_file(name) {
         return by_system();
