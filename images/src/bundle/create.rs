@@ -192,8 +192,11 @@ impl<'a> BundlePlan<'a> {
         let name = text.parse::<Reference>()?.tagged();
         // A registry counts each manifest as a pull. An image that is named by its digest keeps
         // its index, and so all its variants.
-        let recipient = self.recipient.filter(|_| name.digest.is_none());
-        let wanted = recipient.map(Recipient::platforms).unwrap_or_default();
+        let wanted = match self.recipient {
+            _ if name.digest.is_some() => Vec::new(),
+            Some(recipient) => recipient.platforms(),
+            None => self.options.platforms.to_vec(),
+        };
         let mut images = Vec::new();
         for (source_index, source) in self.options.sources.iter().enumerate() {
             let within = |e: Error| e.within(source.name());
@@ -490,8 +493,23 @@ fn index_base_chunks(
     Ok(chunks)
 }
 
-/// Resolves `target` in one source, down to the layers of each available variant. It passes over
-/// the variants that run on none of the `wanted` platforms, unless no variant does.
+/// Returns the best of an index's `variants` for each `wanted` platform, and those of unknown platform.
+/// If no platform has one, all stay, so that an error can name what the image has.
+fn best_variants(variants: &[Descriptor], wanted: &[Platform]) -> Vec<Descriptor> {
+    let best_for = |node: &Platform| {
+        let rank = |variant: &Descriptor| node.rank(variant.platform.as_ref()?);
+        let runnable = variants.iter().filter(|variant| rank(variant).is_some());
+        runnable.min_by_key(|variant| rank(variant))
+    };
+    let best: Vec<&Descriptor> = wanted.iter().filter_map(best_for).collect();
+    let is_kept = |variant: &&Descriptor| {
+        best.is_empty() || variant.platform.is_none() || best.contains(variant)
+    };
+    variants.iter().filter(is_kept).cloned().collect()
+}
+
+/// Resolves `target` in one source, down to the layers of each available variant. From a registry,
+/// it reads only the best variants for the `wanted` platforms.
 pub(super) fn resolve_image(
     source: &dyn Source,
     source_index: usize,
@@ -503,10 +521,6 @@ pub(super) fn resolve_image(
         indexes: Vec::new(),
         variants: Vec::new(),
         is_partial: false,
-    };
-    let is_wanted = |variant: &Descriptor| {
-        let runs = |own: &Platform| wanted.iter().any(|node| node.rank(own).is_some());
-        variant.platform.as_ref().is_none_or(runs)
     };
     let mut pending = vec![target];
     let mut visited = 0;
@@ -526,9 +540,10 @@ pub(super) fn resolve_image(
                 let images = index.manifests.into_iter().filter(Descriptor::is_image);
                 // `pending` is a stack, so push in reverse order.
                 let mut images: Vec<Descriptor> = images.collect();
-                if source.counts_pulls() && images.iter().any(is_wanted) {
-                    image.is_partial |= !images.iter().all(is_wanted);
-                    images.retain(is_wanted);
+                if source.counts_pulls() {
+                    let best = best_variants(&images, wanted);
+                    image.is_partial |= best.len() < images.len();
+                    images = best;
                 }
                 pending.extend(images.into_iter().rev());
             }
@@ -709,5 +724,37 @@ pub(super) fn tar_entry(path: &str, size: u64) -> Entry {
         // The type flag of a regular file before POSIX, which bundles have always had.
         kind: Kind::Other(0),
         ..Entry::file(path, size)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_best_variant_for_each_platform_is_pulled() {
+        let platforms = |names: &str| -> Vec<Platform> {
+            let parse = |name| format!("linux/{name}").parse().unwrap();
+            names.split_whitespace().map(parse).collect()
+        };
+        let all = "386 amd64 arm/v6 arm/v7 arm64 s390x";
+        let variant = |platform: Platform| {
+            let digest = Digest::of(platform.to_string().as_bytes());
+            let mut descriptor = Descriptor::new(OCI_MANIFEST, digest, 1);
+            descriptor.platform = Some(platform);
+            descriptor
+        };
+        for (index, wanted, pulled) in [
+            (all, "arm64", "arm64"),
+            (all, "amd64 arm/v7", "amd64 arm/v7"),
+            ("amd64 arm/v6 arm/v7", "arm64", "arm/v7"),
+            (all, "riscv64", all),
+            (all, "", all),
+        ] {
+            let variants: Vec<_> = platforms(index).into_iter().map(variant).collect();
+            let best = best_variants(&variants, &platforms(wanted));
+            let found: Vec<_> = best.into_iter().filter_map(|own| own.platform).collect();
+            assert_eq!(found, platforms(pulled), "{wanted}");
+        }
     }
 }
