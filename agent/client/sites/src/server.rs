@@ -147,8 +147,18 @@ impl Files for Server {
     }
 
     fn create(&self, path: &str, bytes: &[u8], draft: &str) -> Result<bool, String> {
-        self.run(|files| files.create(path, bytes, draft))
-            .map_err(FileError::into_message)
+        if self.files.is_bucket() {
+            let created = self.run(|files| files.create_in_bucket(path, bytes));
+            return created.map_err(FileError::into_message);
+        }
+        // nginx ignores the conditions of a PUT, but not that of a MOVE. Each request is repeated by
+        // itself, because a rate limit may never let two through in a row.
+        self.write(draft, bytes)?;
+        let moved = self.run(|files| files.relocate("MOVE", draft, path, false));
+        if moved != Ok(true) {
+            let _ = self.run(|files| files.delete(draft));
+        }
+        moved.map_err(FileError::into_message)
     }
 }
 

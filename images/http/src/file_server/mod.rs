@@ -66,6 +66,9 @@ struct Request<'a> {
     body: &'a dyn Fn() -> io::Result<UploadBody>,
     /// Follows a large body, which has no limit in time.
     progress: Option<&'a dyn Fn(u64)>,
+    /// It follows another request of the same call, and is therefore repeated by itself. If the
+    /// caller repeated both, a rate limit would turn this one away each time.
+    is_follow_up: bool,
 }
 
 impl Request<'_> {
@@ -75,6 +78,7 @@ impl Request<'_> {
             headers: &[],
             body: &|| Ok(UploadBody::default()),
             progress: None,
+            is_follow_up: false,
         }
     }
 }
@@ -294,7 +298,7 @@ impl FileServer {
         path: &str,
         headers: &[(HeaderName, String)],
     ) -> Result<HttpResponse, FileError> {
-        let request = Request {
+        let mut request = Request {
             headers,
             ..Request::new(method)
         };
@@ -320,6 +324,7 @@ impl FileServer {
             }
             url = next.url;
             redirects += 1;
+            request.is_follow_up = true;
         }
     }
 
@@ -329,7 +334,12 @@ impl FileServer {
     }
 
     fn send(&self, url: &Uri, request: &Request<'_>) -> Result<HttpResponse> {
-        for pause in self.retry_pauses {
+        let pauses = if request.is_follow_up {
+            &RETRY_PAUSES
+        } else {
+            self.retry_pauses
+        };
+        for pause in pauses {
             let response = self.send_signed(url, request)?;
             let wanted = response.retry_after().unwrap_or_default();
             if !RATE_LIMITED.contains(&response.status()) || wanted > RETRY_AFTER_MAX {

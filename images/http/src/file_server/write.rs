@@ -32,7 +32,7 @@ impl FileServer {
     ) -> Result<HttpResponse, FileError> {
         let mut headers = vec![(CACHE_CONTROL, "no-cache".to_owned())];
         headers.extend(condition);
-        let request = Request {
+        let mut request = Request {
             headers: &headers,
             body: &|| Ok(UploadBody::from_bytes(bytes.to_vec())),
             ..Request::new(Method::PUT)
@@ -43,6 +43,7 @@ impl FileServer {
         }
         drop(response);
         self.make_directory(path.rsplit_once('/').map_or("", |(parent, _)| parent));
+        request.is_follow_up = true;
         self.send_to(path, &request)
     }
 
@@ -66,6 +67,7 @@ impl FileServer {
         let request = Request {
             body: &body,
             progress: Some(progress),
+            is_follow_up: true,
             ..Request::new(Method::PUT)
         };
         let response = self.send_to(path, &request)?;
@@ -90,31 +92,21 @@ impl FileServer {
     /// Makes a directory, and the one that the URL names. If that fails, so does the next upload.
     pub fn make_directory(&self, path: &str) {
         if !self.is_bucket() {
+            let request = Request {
+                is_follow_up: true,
+                ..Request::new(dav_method("MKCOL"))
+            };
             for directory in [String::new(), format!("{path}/")] {
-                let _ = self.send_to(&directory, &Request::new(dav_method("MKCOL")));
+                let _ = self.send_to(&directory, &request);
             }
         }
     }
 
-    /// Writes a file unless one has its name, and returns whether it has. Two clients that do so at
-    /// once need different names for their `draft`.
+    /// Writes a file into a bucket unless one has its name, and returns whether it has.
     ///
     /// # Errors
-    /// The server does not take the file.
-    pub fn create(&self, path: &str, bytes: &[u8], draft: &str) -> Result<bool, FileError> {
-        if self.is_bucket() {
-            return self.create_in_bucket(path, bytes);
-        }
-        // nginx ignores the conditions of a PUT, but not that of a MOVE.
-        self.put(draft, bytes)?;
-        let moved = self.relocate("MOVE", draft, path, false);
-        if moved != Ok(true) {
-            let _ = self.delete(draft);
-        }
-        moved
-    }
-
-    fn create_in_bucket(&self, path: &str, bytes: &[u8]) -> Result<bool, FileError> {
+    /// The bucket does not take the file.
+    pub fn create_in_bucket(&self, path: &str, bytes: &[u8]) -> Result<bool, FileError> {
         let response = self.put_small(path, bytes, Some((IF_NONE_MATCH, "*".to_owned())))?;
         match response.status() {
             // S3 answers 409 while another client writes the file.

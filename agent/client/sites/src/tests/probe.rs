@@ -159,3 +159,14 @@ fn no_guard_holds_without_something_to_try_it_with() {
         );
     }
 }
+
+#[test]
+fn a_server_that_never_serves_two_requests_in_a_row_takes_a_roster_and_a_release() {
+    let server = WebDav::start();
+    server.state().pause_min = std::time::Duration::from_millis(60);
+    let owner = Owner::sharing(&server, &["berlin"]);
+    owner.release(1).unwrap();
+    assert_eq!(server.files("orders"), owner.public("orders"));
+    let blobs = server.files("blobs");
+    assert!(blobs.keys().any(|path| !path.contains(PROBE_NAME)));
+}

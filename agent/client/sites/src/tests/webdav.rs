@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
 
 pub(super) const PASSWORD: &str = "twelve-letters";
 /// In place of a status, the server closes the connection.
@@ -37,6 +38,9 @@ pub(super) struct State {
     pub(super) files: Files,
     /// These come before those of the guide. The first that matches decides.
     pub(super) rules: Vec<Rule>,
+    /// The server turns away a request that comes sooner after the last one that it has served.
+    pub(super) pause_min: Duration,
+    served_at: Option<Instant>,
 }
 
 pub(super) struct WebDav {
@@ -104,7 +108,8 @@ async fn respond(
     let destination = path_in(header("destination"));
 
     let mut state = lock(&state);
-    let refusal = state.refusal([user, method, path.split('/').next().unwrap()]);
+    let request = [user, method, path.split('/').next().unwrap()];
+    let refusal = state.limit_rate().or_else(|| state.refusal(request));
     let files = &mut state.files;
     let mut content = Vec::new();
     let status = refusal.unwrap_or_else(|| match method {
@@ -149,6 +154,17 @@ fn path_in(url: &str) -> &str {
 }
 
 impl State {
+    fn limit_rate(&mut self) -> Option<u16> {
+        if self
+            .served_at
+            .is_some_and(|at| at.elapsed() < self.pause_min)
+        {
+            return Some(503);
+        }
+        self.served_at = Some(Instant::now());
+        None
+    }
+
     fn refusal(&self, request: [&str; 3]) -> Option<u16> {
         let matches = |pattern: &str| {
             pattern
