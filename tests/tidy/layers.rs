@@ -191,6 +191,7 @@ pub(crate) const CONTROL: &[Row] = &[
         "health",
         &[
             "model",
+            "format",
             "nightly",
             "calendar",
             "view",

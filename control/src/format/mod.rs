@@ -2,6 +2,8 @@
 
 pub mod golang;
 pub mod json;
+#[doc(hidden)]
+pub mod secrecy;
 pub mod units;
 
 /// Quotes text for a POSIX shell, unless it needs no quotes.

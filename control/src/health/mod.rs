@@ -46,6 +46,7 @@ pub use sensors::{Reading, Sensors, low_space_bytes};
 pub use storage::BACKUP_AGE_SECONDS_MAX;
 
 use crate::distribution::copies;
+use crate::format::secrecy;
 use crate::model::alerts::Ledger;
 use crate::model::health::Key;
 use crate::model::*;
@@ -103,7 +104,8 @@ impl<'a> Object<'a> {
             object_type,
             object_id: id.to_owned(),
             object_name: line(name),
-            summary: line(&summary),
+            // A summary may quote a program's error, and goes to webhooks and to readers.
+            summary: line(&secrecy::hide(&summary)),
             remedy: line(&remedy),
         };
         Finding {

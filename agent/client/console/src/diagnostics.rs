@@ -1,6 +1,7 @@
 //! Writes lines to standard error, and lets a deploy keep its warnings for its end.
 
 use skep_base::mutex::lock;
+use skep_control::format::secrecy;
 use std::io::Write as _;
 use std::sync::Mutex;
 
@@ -27,7 +28,12 @@ pub fn warn_in_advance(text: &str) {
     warn(text);
 }
 
-fn write_line(text: &str) {
+/// Every error and warning passes this, so that none repeats a password in a CI job's log.
+pub(crate) fn write_line(text: &str) {
+    let typed: Vec<_> = std::env::args_os()
+        .map(|word| word.to_string_lossy().into_owned())
+        .collect();
+    let text = secrecy::hide_in_sentence(text, &typed);
     let _ = std::io::stderr().write_all(format!("{text}\n").as_bytes());
 }
 

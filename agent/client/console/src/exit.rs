@@ -77,11 +77,7 @@ pub fn report(result: CliResult) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(Exit { code, message }) => {
             if !message.is_empty() {
-                // A failed write to stderr cannot be reported.
-                let _ = std::io::Write::write_all(
-                    &mut std::io::stderr(),
-                    format!("{message}\n").as_bytes(),
-                );
+                crate::diagnostics::write_line(&message);
             }
             ExitCode::from(code)
         }

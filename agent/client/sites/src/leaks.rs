@@ -7,6 +7,7 @@ use aho_corasick::AhoCorasick;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use skep_console::exit::CliResult;
+use skep_control::format::secrecy::{secrets_in, secrets_of};
 use skep_images::bundle::Bundle;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -55,6 +56,16 @@ impl Patterns {
         self.descriptions.entry(pattern).or_insert_with(description);
     }
 
+    /// Adds the secrets of one value.
+    fn add_parts(&mut self, parts: Vec<&str>, description: &str) {
+        for part in parts {
+            if part.len() >= VALUE_BYTES_MIN {
+                self.descriptions
+                    .insert(part.into(), description.to_owned());
+            }
+        }
+    }
+
     /// A minisign key has a comment, and then fields that all keys share.
     fn add_signing_key(&mut self, text: &str, description: &str) {
         let key = text.lines().last().unwrap_or_default();
@@ -77,11 +88,7 @@ impl Patterns {
             patterns.add(shared.key.upload.as_bytes(), || {
                 "the URL of --upload".to_owned()
             });
-            let password = password_of(&shared.key.upload);
-            if let Some(password) = password.filter(|password| password.len() >= VALUE_BYTES_MIN) {
-                let description = "the password of --upload".to_owned();
-                patterns.descriptions.insert(password.into(), description);
-            }
+            patterns.add_parts(secrets_in(&shared.key.upload), "the password of --upload");
         }
         for (name, member) in &roster.sites {
             patterns.add(member.key.as_bytes(), || format!("the key of site {name}"));
@@ -110,11 +117,8 @@ impl Patterns {
             .values()
             .flat_map(|member| &member.settings.values);
         for (name, value) in own_values.chain(&roster.defaults.values) {
-            if is_secret_name(name) && value.len() >= VALUE_BYTES_MIN && !public.contains(name) {
-                let description = format!("the value of {name}");
-                patterns
-                    .descriptions
-                    .insert(value.clone().into_bytes(), description);
+            if !public.contains(name) {
+                patterns.add_parts(secrets_of(name, value), &format!("the value of {name}"));
             }
         }
         patterns.add(&roster.spreadsheet_start, || {
@@ -122,21 +126,6 @@ impl Patterns {
         });
         patterns
     }
-}
-
-/// Returns whether a value with this name counts as a secret.
-pub fn is_secret_name(name: &str) -> bool {
-    let upper = name.to_ascii_uppercase();
-    ["SECRET", "PASSWORD", "TOKEN"]
-        .iter()
-        .any(|word| upper.contains(word))
-}
-
-fn password_of(url: &str) -> Option<&str> {
-    let (_, rest) = url.split_once("://")?;
-    let (credentials, _) = rest.rsplit_once('@')?;
-    let (_, password) = credentials.split_once(':')?;
-    Some(password)
 }
 
 fn middle(line: &[u8]) -> &[u8] {

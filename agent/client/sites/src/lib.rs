@@ -37,6 +37,7 @@ pub mod removal;
 mod reports;
 pub mod requests;
 pub mod rollouts;
+mod secrets;
 mod server;
 pub mod set;
 pub mod settings;
@@ -50,8 +51,6 @@ pub mod waves;
 
 #[cfg(test)]
 mod tests;
-
-pub use leaks::is_secret_name;
 
 use skep_console::exit;
 

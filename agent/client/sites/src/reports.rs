@@ -8,6 +8,7 @@
 use crate::cards::{DIAGNOSIS_FILE, OUTPUTS_FILE};
 use crate::directory::{Directory, write_private};
 use crate::probe::PROBE_NAME;
+use crate::secrets::SiteSecrets;
 use crate::server::{Backoff, Server, THREADS};
 use skep_base::disk::Durability;
 use skep_channel::{
@@ -111,8 +112,11 @@ pub(crate) fn read(directory: &mut Directory, only: Option<&[&str]>) -> CliResul
     if only.is_none() && all.iter().all(has_moved) {
         directory.roster.former_url.clear();
     }
-    for (name, found) in all {
+    for (name, mut found) in all {
         let file = directory.diagnosis_file(&name);
+        if let Some((report, _)) = &mut found.report {
+            SiteSecrets::of(&directory.roster, &name).hide_in_report(report);
+        }
         let member = directory.roster.sites.entry(name).or_default();
         // What was wrong with a file holds until that file is read again.
         if found.unread.is_some() {

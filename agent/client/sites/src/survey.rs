@@ -189,6 +189,11 @@ impl<'a> Site<'a> {
         remedy_at(condition, &self.directory.name(), self.name)
     }
 
+    /// Returns a text about this site without secrets, because lists end up in tickets and chats.
+    pub fn hide_secrets(&self, text: &str) -> String {
+        crate::secrets::SiteSecrets::of(&self.directory.roster, self.name).hide(text)
+    }
+
     /// Returns the last diagnosis that this directory has read.
     pub fn diagnosis(&self) -> Option<String> {
         std::fs::read_to_string(self.directory.diagnosis_file(self.name)).ok()

@@ -4,6 +4,7 @@
 //! goes to `skep_base::log_ring`.
 
 use log::{Level, LevelFilter, Log, Metadata, Record};
+use skep_control::format::secrecy;
 use skep_control::model::WallTime;
 use std::io::Write;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -73,7 +74,7 @@ fn format_message(record: &Record<'_>) -> String {
         .or(target.strip_prefix("skep_"));
     let target = short.unwrap_or(target);
     let text = record.args().to_string().replace('\n', " | ");
-    format!("{target}: {text}")
+    format!("{target}: {}", secrecy::hide(&text))
 }
 
 /// Returns whether standard error is connected to the systemd journal.

@@ -6,6 +6,7 @@ mod owner;
 mod probe;
 mod releases;
 mod reports;
+mod secrets;
 mod webdav;
 
 use skep_console::exit::CliResult;

@@ -9,6 +9,7 @@ use skep_console::format::{Listing, Row, ellipsis};
 use skep_console::table;
 use skep_console::text::printable;
 use skep_control::format::json::Value;
+use skep_control::format::secrecy;
 use skep_control::model::clean_name;
 use skep_control::model::health::Severity;
 use skep_control::model::site::JobState;
@@ -208,7 +209,7 @@ fn in_full(site: &Site<'_>, survey: &Survey<'_>) -> String {
         settings
             .labels
             .iter()
-            .map(|(key, value)| ("Label", format!("{key}={value}"))),
+            .map(|(key, value)| ("Label", secrecy::hide(&format!("{key}={value}")))),
     );
     fields.extend(
         settings
@@ -253,7 +254,7 @@ fn in_full(site: &Site<'_>, survey: &Survey<'_>) -> String {
         text += "\nThe values and secrets above are the wanted ones. The site keeps those that last \
             worked on its card, if any did.\n";
     }
-    text + &answers(site, survey)
+    text + &site.hide_secrets(&answers(site, survey))
 }
 
 /// Returns what the site has answered to `--doctor` and to its last commands.
@@ -283,11 +284,10 @@ fn answers(site: &Site<'_>, survey: &Survey<'_>) -> String {
     text
 }
 
-/// This list ends up in tickets and chats, and some programs take a password only as a variable.
 fn describe_value(name: &str, value: &str) -> String {
-    if skep_sites::is_secret_name(name) {
-        format!("{name} (hidden)")
+    if secrecy::is_secret(name, value) {
+        format!("{name} {}", secrecy::HIDDEN)
     } else {
-        format!("{name}={value:?}")
+        format!("{name}={:?}", secrecy::hide(value))
     }
 }

@@ -1,0 +1,60 @@
+//! Hides a site's secrets in what that site reports, such as the last lines of a failed task.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use skep_control::format::secrecy;
+use skep_control::model::site::Report;
+use skep_control::sites::Roster;
+
+/// The secrets that the owner has given to one site, also inside its values.
+pub(crate) struct SiteSecrets {
+    known: Vec<String>,
+}
+
+impl SiteSecrets {
+    pub(crate) fn of(roster: &Roster, site: &str) -> Self {
+        let mut known = Vec::new();
+        let Some(member) = roster.sites.get(site) else {
+            return Self { known };
+        };
+        // A site may still run an earlier release, and a change of values may not have reached it.
+        let own = [
+            roster.settings_of(member),
+            roster.newest_settings_of(member),
+        ];
+        let of_releases = roster.releases.values().map(|release| &release.sealed);
+        for settings in own.iter().chain(of_releases) {
+            for (name, value) in &settings.values {
+                let secrets = secrecy::secrets_of(name, value);
+                known.extend(secrets.into_iter().map(str::to_owned));
+            }
+            let contents = settings.secrets.values();
+            known.extend(
+                contents
+                    .filter_map(|content| String::from_utf8(STANDARD.decode(content).ok()?).ok()),
+            );
+        }
+        Self { known }
+    }
+
+    pub(crate) fn hide(&self, text: &str) -> String {
+        secrecy::hide_known(text, &self.known)
+    }
+
+    /// The lists, the alerts and the progress of a release all quote the report that is stored.
+    pub(crate) fn hide_in_report(&self, report: &mut Report) {
+        let messages = [
+            &mut report.problem,
+            &mut report.deployment.message,
+            &mut report.upgrade.message,
+            &mut report.os.message,
+        ];
+        let summaries = report
+            .conditions
+            .iter_mut()
+            .map(|condition| &mut condition.summary);
+        for text in messages.into_iter().chain(summaries) {
+            *text = self.hide(text);
+        }
+    }
+}
