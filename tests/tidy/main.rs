@@ -5,6 +5,7 @@
 
 mod archives;
 mod compat;
+mod dropped_errors;
 mod layering;
 mod layers;
 mod manual;

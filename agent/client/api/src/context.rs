@@ -55,7 +55,7 @@ pub(crate) fn endpoint(name: &str) -> CliResult<Option<(String, Option<PemFiles>
     let store = config_directory().join("contexts");
     let id = skep_images::Digest::of(name.as_bytes()).hex();
     let path = store.join("meta").join(&id).join("meta.json");
-    if !path.exists() {
+    if !skep_base::files::may_exist(&path) {
         return Err(Exit::failure(format!(
             "context {name:?}: context not found in {}: create it with `docker context create`, or name the node with -H",
             store.display()

@@ -5,6 +5,7 @@
 //! negotiates the API version with `/_ping`, reads bodies as blocking streams, and hijacks
 //! connections for attach and exec.
 
+mod answer;
 pub mod connection;
 pub mod context;
 pub mod credentials;
@@ -40,6 +41,7 @@ use skep_http::{HttpStream, RequestSender};
 use skep_types::ErrorResponse;
 use smol::io::AsyncReadExt;
 
+pub use answer::Answer;
 use connection::Connection;
 use host::Host;
 pub use persistent::Download;

@@ -23,9 +23,19 @@ fn path() -> io::Result<PathBuf> {
 /// # Errors
 /// The file is damaged. Going on without it would send the command somewhere else.
 pub fn read() -> Result<Option<Remembered>, String> {
-    let Some(path) = path().ok().filter(|path| path.exists()) else {
+    let Ok(path) = path() else {
         return Ok(None);
     };
+    // As under Docker, a command still runs in the home directory of another user.
+    let exists = path.try_exists().inspect_err(|error| {
+        skep_console::exit::warn(&format!(
+            "WARNING: not checked which fleet you have chosen: {}: {error}",
+            path.display()
+        ));
+    });
+    if !exists.unwrap_or(false) {
+        return Ok(None);
+    }
     let text = skep_text_file::read_text(&path);
     let remembered = text.and_then(|text| Ok(serde_json::from_str::<Remembered>(&text)?));
     match remembered {

@@ -1,5 +1,6 @@
 //! Names the volumes that stay on a node when it is drained, removed or down, or leaves.
 
+use skep_client::Answer as _;
 use skep_client::Client;
 use skep_client::RequestResult;
 use skep_client::filters::Filters;
@@ -135,7 +136,11 @@ impl NodeVolumes {
 
 /// Warns of the primaries on the client's node, which has just left its swarm.
 pub(crate) fn warn_of_leaving(client: &Client) {
-    let all = client.volumes(&Filters::none()).unwrap_or_default().volumes;
+    let listed = client.volumes(&Filters::none());
+    let all = listed
+        .or_unchecked("whether a primary stays on this node")
+        .unwrap_or_default()
+        .volumes;
     for volume in all
         .iter()
         .filter(|volume| volume.driver == DRIVER && !volume.mountpoint.is_empty())

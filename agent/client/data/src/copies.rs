@@ -1,6 +1,7 @@
 //! Syncs, moves and promotes the copies of replicated volumes.
 
 use crate::{leader, points};
+use skep_client::Answer as _;
 use skep_client::wait::{self, Wait};
 use skep_client::{Client, RequestResult};
 use skep_console::exit::{self, CliResult};
@@ -52,7 +53,11 @@ pub fn progress(copy: &CopyStatus) -> String {
 
 /// Rounds need no leader, so without one this returns nothing and the command goes on.
 fn copies(client: &Client, name: &str) -> Vec<CopyStatus> {
-    let volumes = client.replicated_volumes(name).into_iter().flatten();
+    let volumes = client
+        .replicated_volumes(name)
+        .if_answered()
+        .into_iter()
+        .flatten();
     volumes.flat_map(|volume| volume.copies).collect()
 }
 
@@ -95,7 +100,9 @@ pub(crate) fn replica_to_export(client: &Client, name: &str, wants_pause: bool) 
         node: String::new(),
         is_dry_run: true,
     };
-    let mut reply: VolumeReply = client.change_replicated_volume(&request).ok()?;
+    let mut reply: VolumeReply = client
+        .change_replicated_volume(&request)
+        .or_unchecked("which replica is the newest")?;
     let newest = reply.volumes.pop()?.copies.into_iter().next()?.node_id;
     let replica = replicas.iter().find(|copy| copy.node_id == newest)?;
     exit::warn(&format!(

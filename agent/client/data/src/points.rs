@@ -1,6 +1,7 @@
 //! Lists and verifies a volume's restore points, and returns to one.
 
 use crate::leader;
+use skep_client::Answer as _;
 use skep_client::filters::Filters;
 use skep_client::wait::{self, Wait};
 use skep_client::{Client, RequestError};
@@ -109,7 +110,10 @@ fn warn_of_other_users(client: &Client, stack: &str, planned: &Restoring) {
     if stack.is_empty() {
         return;
     }
-    let services = client.services(&Filters::none()).unwrap_or_default();
+    let services = client
+        .services(&Filters::none())
+        .or_unchecked("which other services lose their later writes")
+        .unwrap_or_default();
     let specs = services.iter().map(|service| &service.spec);
     for spec in specs.filter(|spec| spec.labels.get(STACK_LABEL).is_none_or(|own| own != stack)) {
         let mut mounts = spec.task_template.container_spec.mounts.iter();
@@ -127,8 +131,14 @@ fn unreplicated_data(client: &Client, stack: &str) -> BTreeSet<String> {
     if stack.is_empty() {
         return BTreeSet::new();
     }
-    let places = client.data_places().unwrap_or_default();
-    let locations = client.volume_locations().unwrap_or_default();
+    let places = client
+        .data_places()
+        .or_unchecked("which directories do not go back")
+        .unwrap_or_default();
+    let locations = client
+        .volume_locations()
+        .or_unchecked("which volumes do not go back")
+        .unwrap_or_default();
     let prefix = format!("{stack}_");
     let paths = places
         .paths

@@ -17,8 +17,7 @@ pub(crate) static WARNINGS: std::cell::Cell<usize> = const { std::cell::Cell::ne
 /// Returns `None` if the daemon lacks the route.
 pub(crate) fn if_supported<T>(answer: RequestResult<T>) -> RequestResult<Option<T>> {
     match answer {
-        // A proxy in front of Docker forbids the routes that it does not know.
-        Err(error) if matches!(error.status, Some(403 | 404)) => Ok(None),
+        Err(error) if error.is_unsupported() => Ok(None),
         answer => answer.map(Some),
     }
 }

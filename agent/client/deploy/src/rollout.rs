@@ -3,6 +3,7 @@
 use crate::stack::explain_missing_history;
 use skep_bundle::follower::Follower;
 use skep_bundle::route::{Events, output_of, warnings_of};
+use skep_client::Answer as _;
 use skep_client::Client;
 use skep_client::routes::logs::LogsOptions;
 use skep_client::wait::{self, Outcome, Wait};
@@ -320,7 +321,7 @@ fn last_lines(client: &Client, task: &str) -> Option<String> {
         tail: Some(LAST_LINES.to_string()),
         ..LogsOptions::default()
     };
-    let response = client.task_logs(task, &options).ok()?;
+    let response = client.task_logs(task, &options).if_answered()?;
     let mut raw = Vec::new();
     response.take(LAST_BYTES_MAX).read_to_end(&mut raw).ok()?;
     let mut output = Vec::new();
@@ -335,7 +336,7 @@ fn last_lines(client: &Client, task: &str) -> Option<String> {
         output.extend(content);
         rest = later;
     }
-    let text = String::from_utf8_lossy(&output);
+    let text = skep_control::format::secrecy::hide(&String::from_utf8_lossy(&output));
     let lines: Vec<_> = text.lines().map(|line| format!("  {line}\n")).collect();
     (!lines.is_empty()).then(|| lines.concat())
 }

@@ -14,6 +14,7 @@
 
 use crate::sharing::{self, KEY_FILE, SHARED_FORMAT, Shared};
 use skep_base::disk::{Durability, io_error};
+use skep_base::files::may_exist;
 use skep_base::provision::SITE_FILE;
 use skep_channel::{BLOBS_DIR, ORDERS_DIR, REPORTS_DIR, Signer};
 use skep_console::draft;
@@ -140,14 +141,14 @@ impl Directory {
     /// Opens a directory even if its server fails. `upload` may have new credentials for that server.
     pub(crate) fn open_offline(path: &Path, upload: Option<&str>) -> CliResult<Self> {
         let file = path.join(ROSTER_FILE);
-        if !file.exists() && !path.join(KEY_FILE).exists() {
+        if !may_exist(&file) && !may_exist(&path.join(KEY_FILE)) {
             return Err(Exit::failure(format!(
                 "{} does not exist: name the directory that \"skep sites init\" wrote, or one with its {KEY_FILE}",
                 file.display()
             )));
         }
         let mut directory = Self::locked(path, Roster::default())?;
-        if file.exists() {
+        if may_exist(&file) {
             directory.roster = read_roster(&file)?;
         }
         let name = directory.name();

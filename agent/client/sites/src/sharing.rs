@@ -113,7 +113,7 @@ pub(crate) fn change_with_upload<T>(
 /// Returns the key in a directory, if it has one.
 pub(crate) fn read_key(dir: &Path) -> CliResult<Option<SharedKey>> {
     let path = dir.join(KEY_FILE);
-    if !path.exists() {
+    if !skep_base::files::may_exist(&path) {
         return Ok(None);
     }
     let bytes = fs::read(&path).map_err(failed("read", &path))?;

@@ -66,7 +66,7 @@ pub fn read_card(dir: &Path, used: &str) -> Result<Card> {
     let ca = read(FOUNDER_FILE)?.map(|pem| parse_ca(&pem, &token));
     let backup = dir.join(BACKUP_FILE);
     let refuse = |why: String| Error::invalid(why).context(backup.display());
-    let passphrase = match (backup.exists(), &ca) {
+    let passphrase = match (skep_base::files::may_exist(&backup), &ca) {
         (false, _) => read(PASSPHRASE_FILE)?,
         (true, None) => {
             let missing = || {

@@ -1,5 +1,6 @@
 //! Suggests the names that the swarm has, after a container or a service was not found.
 
+use skep_client::Answer as _;
 use skep_client::Client;
 use skep_client::filters::Filters;
 
@@ -19,7 +20,10 @@ pub(crate) fn for_error(client: &Client, error: &str) -> String {
         return String::new();
     };
     let ending = format!("_{name}");
-    let services = client.services(&Filters::none()).unwrap_or_default();
+    let services = client
+        .services(&Filters::none())
+        .if_answered()
+        .unwrap_or_default();
     let names = services.into_iter().map(|service| service.spec.name);
     let mut names: Vec<_> = names.filter(|service| service.ends_with(&ending)).collect();
     names.sort();

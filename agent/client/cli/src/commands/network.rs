@@ -1,5 +1,6 @@
 //! The `network` commands, for both local and swarm networks.
 
+use skep_client::Answer as _;
 use skep_control::labels::Scope;
 use skep_control::model::{
     EndpointIpamConfig, EndpointSettings, Ipam, Labels, NetworkConfigReference, NetworkSpec,
@@ -218,7 +219,8 @@ fn remove(inv: &Invocation) -> CliResult {
         if inv
             .client
             .inspect_network(name)
-            .is_ok_and(|network| network.ingress)
+            .or_unchecked(&format!("whether {name} is the ingress network"))
+            .is_some_and(|network| network.ingress)
             && prompt::confirm(false, INGRESS).is_err()
         {
             continue;

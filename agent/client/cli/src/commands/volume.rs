@@ -1,6 +1,7 @@
 //! The `volume` commands, which manage one node's volumes. With a fleet's key, a name is found
 //! on any node.
 
+use skep_client::Answer as _;
 use skep_client::Client;
 use skep_control::labels::Scope;
 use skep_control::model::replication::DRIVER;
@@ -108,7 +109,10 @@ fn list(inv: &Invocation) -> CliResult {
         .any(|flag| flags.changed(flag));
     if is_fleet
         && is_for_people
-        && let Ok(locations) = inv.client.volume_locations()
+        && let Some(locations) = inv
+            .client
+            .volume_locations()
+            .or_unchecked("which volumes the other boards have")
     {
         return print_locations(&inv.client, locations);
     }

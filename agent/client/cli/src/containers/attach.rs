@@ -1,5 +1,6 @@
 //! Connects the user's stdio to a container or an exec.
 
+use skep_client::Answer as _;
 use std::io::{self, Write};
 use std::net::Shutdown;
 use std::sync::Arc;
@@ -272,7 +273,10 @@ fn send_size_plus(client: &Client, resize: &Tty, extra: u16) -> bool {
     };
     let rows = rows.saturating_add(extra);
     let columns = columns.saturating_add(extra);
-    client.resize_tty(resize, rows, columns).is_ok()
+    client
+        .resize_tty(resize, rows, columns)
+        .if_answered()
+        .is_some()
 }
 
 /// A container that is just starting may not have its terminal yet.

@@ -1,5 +1,6 @@
 //! The uses of alerts and conditions that several commands share.
 
+use skep_client::Answer as _;
 use skep_client::{Client, RequestError};
 use skep_console::exit::{self, CliResult, Exit};
 use skep_types::condition::{AlertUrls, Kind};
@@ -15,7 +16,10 @@ pub(crate) fn explain(error: RequestError) -> Exit {
 /// Prints the steps that the removal of these nodes has left open.
 pub(crate) fn warn_of_exposed_keys(client: &Client, ids: &[String]) {
     // Docker and an older leader have no such condition.
-    let report = client.conditions().unwrap_or_default();
+    let report = client
+        .conditions()
+        .or_unchecked("whether the removed nodes had the swarm's keys")
+        .unwrap_or_default();
     for condition in &report.conditions {
         if condition.kind == Kind::KeysExposed && ids.contains(&condition.object_id) {
             exit::warn(&format!(

@@ -27,7 +27,7 @@ pub(super) fn check(findings: &mut Findings, client: &Client) {
             }
         }
         // An older leader lacks the route (404), and a restricted worker is denied it (403).
-        Err(error) if matches!(error.status, Some(403 | 404)) => {}
+        Err(error) if error.is_unsupported() => {}
         Err(error) => findings.add(
             Severity::Warning,
             "credential",

@@ -51,10 +51,11 @@ pub(crate) fn diagnose(client: &Client) -> Findings {
                 Some(skew) if !is_local => findings.add(Severity::Warning, "clock", &skew),
                 _ => check_clock(&mut findings, &info.system_time),
             }
-            if client.node().is_some()
-                && let Ok(report) = client.node_report(&info.swarm.node_id)
-            {
-                machine::check(&mut findings, &report.machine, is_disk_reported);
+            if client.node().is_some() {
+                match client.node_report(&info.swarm.node_id) {
+                    Ok(report) => machine::check(&mut findings, &report.machine, is_disk_reported),
+                    Err(error) => findings.add_unchecked("machine", &error),
+                }
             }
             check_swarm(&mut findings, &info.swarm);
             if info.swarm.local_node_state == LocalNodeState::Active {

@@ -1,6 +1,7 @@
 //! Collects the results of the client's checks.
 
 use serde::{Serialize, Serializer};
+use skep_client::RequestError;
 use skep_types::condition::{Conditions, Kind};
 use std::fmt;
 
@@ -67,6 +68,13 @@ impl Findings {
             // A tab or newline would start another column or row.
             text: text.replace(['\n', '\t'], " "),
         });
+    }
+
+    /// Says that a check could not be made, unless the node lacks or forbids its request.
+    pub(super) fn add_unchecked(&mut self, subject: &str, error: &RequestError) {
+        if !error.is_unsupported() {
+            self.add(Severity::Warning, subject, &format!("not checked: {error}"));
+        }
     }
 
     /// Removes all findings so far, and returns those that have not passed.

@@ -8,9 +8,15 @@ use skep_types::image_copies::ImageCopies;
 
 /// Call it before `/info`, whose warnings name the damage. Other daemons lack the route.
 pub(super) fn verify(findings: &mut Findings, client: &Client) {
-    if let Ok(false) = client.verify_images() {
-        let text = "this node is still verifying its images: `info` will name any damage";
-        findings.add(Severity::Warning, "image", text);
+    match client.verify_images() {
+        Ok(true) => {}
+        Ok(false) => {
+            let text = "this node is still verifying its images: `info` will name any damage";
+            findings.add(Severity::Warning, "image", text);
+        }
+        // The next request names an agent that is away.
+        Err(error) if error.status.is_none() => {}
+        Err(error) => findings.add_unchecked("image", &error),
     }
 }
 
@@ -23,9 +29,7 @@ pub(super) fn check_copies(findings: &mut Findings, client: &Client, nodes: usiz
             findings.add(Severity::Pass, "image", text);
         }
         Ok(images) => report(findings, &images),
-        // An older leader lacks the route, and a restricted worker may not ask.
-        Err(error) if matches!(error.status, Some(403 | 404)) => {}
-        Err(error) => findings.add(Severity::Warning, "image", &format!("not checked: {error}")),
+        Err(error) => findings.add_unchecked("image", &error),
     }
 }
 

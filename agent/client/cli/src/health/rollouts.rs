@@ -1,6 +1,7 @@
 //! Looks at the rollouts among the boards, whose command may have ended before they did.
 
 use super::findings::{Findings, Severity};
+use skep_client::Answer as _;
 use skep_client::Client;
 use skep_client::routes::upgrades::NodeRollout;
 use skep_control::model::{UpgradeProgress, clean_name};
@@ -38,7 +39,9 @@ pub(super) fn check_halts(findings: &mut Findings, client: &Client) {
 
 /// Returns what a list of the boards' systems must add about an update.
 pub(crate) fn describe_os_update(client: &Client) -> Option<String> {
-    let status = client.inspect_node_rollout(OS_UPDATE.rollout).ok()?;
+    let status = client
+        .inspect_node_rollout(OS_UPDATE.rollout)
+        .or_unchecked("whether an OS update is halted")?;
     describe_halt(&OS_UPDATE, &status).or_else(|| describe_turn(&OS_UPDATE, &status))
 }
 
@@ -72,14 +75,11 @@ fn check(
     describe: fn(&Subject, &UpgradeStatus) -> Option<String>,
 ) {
     for subject in [&UPGRADE, &OS_UPDATE] {
-        let text = match client.inspect_node_rollout(subject.rollout) {
-            Ok(status) => describe(subject, &status),
-            // An older leader lacks the route (404), and a restricted worker is denied it (403).
-            Err(error) if matches!(error.status, Some(403 | 404)) => None,
-            Err(error) => Some(format!("not checked: {error}")),
-        };
-        if let Some(text) = text {
-            findings.add(Severity::Warning, subject.label, &text);
+        let status = client.inspect_node_rollout(subject.rollout);
+        match status.map(|status| describe(subject, &status)) {
+            Ok(Some(text)) => findings.add(Severity::Warning, subject.label, &text),
+            Ok(None) => {}
+            Err(error) => findings.add_unchecked(subject.label, &error),
         }
     }
 }

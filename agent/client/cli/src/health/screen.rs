@@ -2,6 +2,7 @@
 
 use super::findings::Finding;
 use super::{agent, first_items, trouble};
+use skep_client::Answer as _;
 use skep_client::Client;
 use skep_client::filters::Filters;
 use skep_client::wait::{self, Wait};
@@ -96,7 +97,7 @@ pub(crate) fn print_boards(client: &Client, rows_max: usize) -> CliResult<Vec<No
             .collect(),
         // Without a leader, the manager still has each node's liveness from gossip.
         Err(error) => {
-            let heard = client.gossip_statuses().unwrap_or_default();
+            let heard = client.gossip_statuses().if_answered().unwrap_or_default();
             if heard.is_empty() {
                 return Err(error.to_string().into());
             }

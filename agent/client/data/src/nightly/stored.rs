@@ -6,6 +6,7 @@ use crate::source::Metered;
 use skep_backup::destination::{Directory, Files, Found, Series, Version, choice};
 use skep_backup::reader::Locked;
 use skep_bundle::passphrase::Passphrase;
+use skep_client::Answer as _;
 use skep_client::Client;
 use skep_client::host::{Host, HostFlags};
 use skep_console::exit::{self, CliResult, Exit};
@@ -159,7 +160,7 @@ fn is_other_backup(path: &str) -> bool {
 fn on_board(board: &str, path: &str) -> CliResult<BoardFiles> {
     let mut client = skep_client::routing::target().ok_or("no fleet is selected".to_owned())?;
     // The commands that read a backup begin without the fleet of `skep use`, which a file does not need.
-    if client.host().is_default() && client.api_version().is_err() {
+    if client.host().is_default() && client.api_version().if_answered().is_none() {
         client = Client::new(Host::select_own(&HostFlags {
             uses_remembered: true,
             ..HostFlags::default()

@@ -8,6 +8,7 @@ use super::deployed::DeployedProject;
 use super::exits::{ContainerExit, ExitLog, ReportExit, have_exited};
 use super::wait::{Reasons, Settling};
 use crate::names::full_name;
+use skep_client::Answer as _;
 use skep_console::exit::{CliResult, Exit};
 use skep_project::Project;
 use std::collections::BTreeSet;
@@ -100,7 +101,11 @@ impl<'a> AbortWatch<'a> {
         let started = self.started;
         // The look that follows reports an outage.
         if !self.have_all_started
-            && let Ok(stack) = self.compose.client.inspect_stack(&started.project)
+            && let Some(stack) = self
+                .compose
+                .client
+                .inspect_stack(&started.project)
+                .if_answered()
         {
             let settling = Settling {
                 project: &started.project,

@@ -13,6 +13,7 @@ use crate::adoption::name_adopted;
 use crate::names::full_name;
 use crate::stack::{ObjectKind, list_objects};
 use crate::swarm;
+use skep_client::Answer as _;
 use skep_client::RequestResult;
 use skep_client::filters::Filters;
 use skep_client::wait::Wait;
@@ -163,7 +164,9 @@ impl Compose<'_> {
         let _ = Wait::begin().until_done(|wait| {
             let mut are_listed = ask_each(&left, |container| {
                 let node = self.client.on_node(Some(&container.task.node_id));
-                node.inspect_container(container.id()).is_ok()
+                node.inspect_container(container.id())
+                    .if_answered()
+                    .is_some()
             })
             .into_iter();
             left.retain(|_| are_listed.next() == Some(true));

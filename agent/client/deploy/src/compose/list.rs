@@ -7,6 +7,7 @@ use super::scope::Scope;
 use crate::names::full_name;
 use crate::swarm;
 use serde::Deserialize;
+use skep_client::Answer as _;
 use skep_client::filters::Filters;
 use skep_console::exit::{CliResult, Exit};
 use skep_control::model::{COMPOSE_LABEL, STACK_LABEL, is_one_off};
@@ -116,7 +117,7 @@ impl Compose<'_> {
             if container.state == RunState::Dead || container.id().is_empty() {
                 return None;
             }
-            self.client.inspect_container(container.id()).ok()
+            self.client.inspect_container(container.id()).if_answered()
         })
     }
 

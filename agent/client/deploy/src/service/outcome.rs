@@ -1,5 +1,6 @@
 //! Tells a waiting client when nothing more can happen: tasks have ended that will not be restarted.
 
+use skep_client::Answer as _;
 use skep_client::filters::Filters;
 use skep_client::{Client, RequestResult};
 use skep_console::exit::{CliResult, Exit};
@@ -135,7 +136,7 @@ fn find_dependency(client: &Client, of: &Service, name: &str) -> Option<Service>
         .into_iter()
         .chain([name])
         .find_map(|name| {
-            let found = client.inspect_service(name).ok()?;
+            let found = client.inspect_service(name).if_answered()?;
             (found.spec.name == name).then_some(found)
         })
 }
@@ -157,7 +158,7 @@ pub(super) fn is_updating(service: &Service) -> bool {
 pub(super) fn update_failure(client: &Client, what: &str, message: &str) -> Exit {
     let id = message.split_once(" task ").map(|(_, rest)| rest);
     let id = id.and_then(|rest| rest.split(|c: char| !c.is_ascii_alphanumeric()).next());
-    let task = id.and_then(|id| client.inspect_task(id).ok());
+    let task = id.and_then(|id| client.inspect_task(id).if_answered());
     Exit::failure(match task.filter(|task| !task.status.err.is_empty()) {
         Some(task) => format!("service {what}: {message}: {}", task.status.err),
         None => format!("service {what}: {message}"),

@@ -18,6 +18,7 @@ pub(crate) struct LocalDocker {
     global_flags: Vec<String>,
     /// A skep node of another swarm stands in for it, and cannot build.
     is_skep: bool,
+    has_containerd_store: bool,
     /// The one whose programs it runs without emulation.
     platform: Option<Platform>,
 }
@@ -71,7 +72,12 @@ impl LocalDocker {
                 Some(context) => vec![format!("--context={context}")],
                 None => Vec::new(),
             };
+            let info = client
+                .raw_info()
+                .map_err(|error| surprise(error.to_string()))?;
+            let driver = info.at("DriverStatus").to_json();
             return Ok(Self {
+                has_containerd_store: driver.contains("io.containerd.snapshotter"),
                 client,
                 global_flags,
                 is_skep,
@@ -110,10 +116,7 @@ impl Docker for LocalDocker {
     }
 
     fn has_containerd_store(&self) -> bool {
-        let info = self.client.raw_info().unwrap_or_default();
-        info.at("DriverStatus")
-            .to_json()
-            .contains("io.containerd.snapshotter")
+        self.has_containerd_store
     }
 
     fn keeps_digests(&self) -> bool {

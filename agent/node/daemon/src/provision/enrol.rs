@@ -83,7 +83,8 @@ impl Attempts<'_> {
             return self.commit(&token, async { Ok(()) }).await;
         };
         let backup = self.shared.dir.join(BACKUP_FILE);
-        let has_backup = skep_base::threads::unblock(move || backup.exists()).await;
+        let has_backup =
+            skep_base::threads::unblock(move || skep_base::files::may_exist(&backup)).await;
         match (&keys.ca, &keys.passphrase) {
             (Some(ca), _) => self.found(settings, &token, ca).await,
             (None, Some(passphrase)) if has_backup => {

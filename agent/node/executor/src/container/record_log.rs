@@ -154,7 +154,7 @@ impl Files {
         let (mut copy, copied, copy_condition) = LogFile::open(&data_dir.join(COPY_DIR))?;
         if condition != Condition::Whole || main.journal.is_empty() {
             // Either file may lack a container's removal, which also took its directory.
-            let exists = |id: &str| data_dir.join("tasks").join(id).exists();
+            let exists = |id: &str| skep_base::files::may_exist(&data_dir.join("tasks").join(id));
             if copy_condition == Condition::Whole && !copy.journal.is_empty() {
                 entries.retain(|id, it| copied.contains_key(id) || exists(id) || !is_durable(it));
             }

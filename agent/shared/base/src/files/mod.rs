@@ -33,3 +33,9 @@ pub fn resolve_symlinks(path: &Path) -> PathBuf {
         ancestors.find_map(|top| Some(top.canonicalize().ok()?.join(path.strip_prefix(top).ok()?)));
     real.map_or_else(|| path.to_owned(), |real| real.components().collect())
 }
+
+/// Returns false only if the system says that there is no such file. [`Path::exists`] also
+/// does so after a denied access or an I/O error.
+pub fn may_exist(path: &Path) -> bool {
+    path.try_exists().unwrap_or(true)
+}

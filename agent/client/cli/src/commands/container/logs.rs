@@ -1,6 +1,7 @@
 //! `logs`: prints a container's output.
 
 use crate::opts;
+use skep_client::Answer as _;
 use skep_client::routes::logs::LogsOptions;
 use std::io::{self, Write};
 
@@ -74,8 +75,8 @@ fn slot_meant(
         return None;
     }
     // A node without a leader, or a worker without access, still has the container's own log.
-    let service = client.inspect_service(service).ok()?;
-    client.check_log_sources(&service.id).ok()?;
+    let service = client.inspect_service(service).if_answered()?;
+    client.check_log_sources(&service.id).if_answered()?;
     Some((service, slot))
 }
 

@@ -4,6 +4,7 @@ use super::spec::RATIO_SCALE;
 use crate::args::command::Invocation;
 use crate::render::inspect;
 use crate::render::text::age_seconds;
+use skep_client::Answer as _;
 use skep_client::{Client, RequestError, RequestResult};
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::template::Scope;
@@ -32,7 +33,11 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         let service: Service = skep_client::decode(&fetch_service(&inv.client, name)?)?;
         let attachments = service.spec.task_template.networks.iter();
         let networks: Vec<String> = attachments
-            .filter_map(|attachment| inv.client.inspect_network(&attachment.target).ok())
+            .filter_map(|attachment| {
+                inv.client
+                    .inspect_network(&attachment.target)
+                    .or_unchecked("which networks the service has")
+            })
             .map(|network| network.name)
             .collect();
         page += &render(&service, &networks);

@@ -3,6 +3,7 @@
 use super::settings::CaSettings;
 use crate::args::command::Invocation;
 use crate::args::flags::Flags;
+use skep_client::Answer as _;
 use skep_client::Client;
 use skep_client::document::{self, Document};
 use skep_client::wait::Wait;
@@ -107,7 +108,7 @@ fn wait_for_rotation(client: &Client, is_quiet: bool) -> CliResult {
         if !swarm.root_rotation_in_progress {
             return Ok(Some(()));
         }
-        let report = client.conditions().unwrap_or_default();
+        let report = client.conditions().if_answered().unwrap_or_default();
         let mut conditions = report.conditions.iter();
         if let Some(stall) = conditions.find(|condition| condition.kind == Kind::RotationStalled)
             && last_warning != stall.summary

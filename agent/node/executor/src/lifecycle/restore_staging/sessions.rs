@@ -5,6 +5,7 @@
 use super::{RestoreStaging, Session};
 use skep_base::disk::{self, Durability};
 use skep_base::error::Result;
+use skep_base::files::may_exist;
 use std::fs::{self, File};
 use std::time::SystemTime;
 
@@ -20,7 +21,7 @@ pub struct StagedSession {
 
 impl Session {
     pub(super) fn is_held(&self) -> bool {
-        self.dir.join(HELD_FILE).exists()
+        may_exist(&self.dir.join(HELD_FILE))
     }
 }
 
@@ -33,7 +34,7 @@ impl RestoreStaging {
         let entries = fs::read_dir(volumes.restore_dir()).into_iter().flatten();
         let sessions = entries.flatten().map(|entry| StagedSession {
             id: entry.file_name().to_string_lossy().into_owned(),
-            is_held: entry.path().join(HELD_FILE).exists(),
+            is_held: may_exist(&entry.path().join(HELD_FILE)),
             changed: entry.metadata().and_then(|found| found.modified()).ok(),
         });
         sessions.collect()
