@@ -71,6 +71,7 @@ const RECORDS: &[(&str, Fate)] = &[
     ("os-update", Listed("the last OS update (`skep os apply`)")),
     ("stack", Listed("earlier releases")),
     ("volume-points", Listed("restore points")),
+    ("site-keys", Internal),
     ("stack-revision", Internal),
     ("ca-lineage", Internal),
     ("alert-ledger", Internal),

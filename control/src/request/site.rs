@@ -5,12 +5,23 @@
 
 use super::*;
 use crate::model::site::{
-    COMMANDS_MAX, CommandResult, CommandState, Enrolment, Order, Route, Site, SiteRequest, skips,
+    COMMANDS_MAX, CommandResult, CommandState, Enrolment, KeyPair, Order, Route, Site, SiteRequest,
+    skips,
 };
 
 pub(super) fn evaluate(context: &Context<'_>, request: SiteRequest) -> Outcome<AnyReply> {
     let state = context.state;
-    let site = Site::after(state.record(""), request)?;
+    let stored: Option<Site> = state.record("");
+    let keys = match (&request, &stored) {
+        (SiteRequest::Keys(keys), _) if state.record::<KeyPair>("").is_none() => {
+            state.put_record("", keys)?
+        }
+        (SiteRequest::Enrol(enrolment), Some(site)) if site.enrolment.key == enrolment.key => None,
+        // A site is enrolled anew after the theft of a card, which has the old keys.
+        (SiteRequest::Enrol(_) | SiteRequest::Leave, _) => state.remove_record::<KeyPair>(""),
+        _ => None,
+    };
+    let site = Site::after(stored, request)?;
     let destination = site.as_ref().map(Site::backup_destination);
     let schedule = super::nightly::follow_order(context, &destination.unwrap_or_default())?;
     let change = match site {
@@ -18,7 +29,7 @@ pub(super) fn evaluate(context: &Context<'_>, request: SiteRequest) -> Outcome<A
         None => state.remove_record::<Site>(""),
     };
     Ok(Accepted {
-        changes: change.into_iter().chain(schedule).collect(),
+        changes: change.into_iter().chain(schedule).chain(keys).collect(),
         reply: RequestReply::Done.into(),
     })
 }
@@ -48,6 +59,7 @@ impl Site {
             },
             (SiteRequest::BeginCommand(id), Some(site)) => site.with_command(id)?,
             (SiteRequest::EndCommand(result), Some(site)) => site.with_result(result),
+            (SiteRequest::Keys(_), Some(site)) => site,
         };
         Ok(Some(site))
     }
@@ -104,9 +116,10 @@ impl Site {
             self.order = order;
             self.is_from_stick = false;
         } else if order.serial == self.order.serial {
-            // An older leader has stored this order without its OS update, or without its backup.
+            // An older leader has stored this order without its OS update, its backup or its seal.
             self.order.os = self.order.os.take().or(order.os);
             self.order.backup = order.backup;
+            self.order.seal = self.order.seal.take().or(order.seal);
         }
         match route {
             Some(route) => self.route = route,
@@ -227,5 +240,7 @@ mod compat {
     fn reads_version_1() {
         skep_compat::json::<super::Site>("site");
         skep_compat::json::<crate::model::site::Report>("site-report");
+        skep_compat::json::<super::KeyPair>("site-keys");
+        skep_compat::json::<crate::model::site::Seal>("site-seal");
     }
 }

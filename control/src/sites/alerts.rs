@@ -158,6 +158,12 @@ impl Roster {
         for (member, trouble) in self.sites.values_mut().zip(troubles) {
             member.alerted = trouble;
         }
+        let claimed = self.take_new_claims(now);
+        if !claimed.is_empty() {
+            let state = SiteState::Claimed.as_str().to_owned();
+            let is_firing = true;
+            changes.insert(Subject { is_firing, state }, claimed);
+        }
         for (subject, sites) in changes {
             let conditions = describe(&subject.state, &sites, dir);
             self.alerts.add(conditions, subject.is_firing, now);
@@ -235,6 +241,7 @@ fn describe(state: &str, sites: &[(String, String)], dir: &str) -> Vec<Condition
     let kind = match state {
         SILENT => ConditionKind::SiteSilent,
         _ if state == SiteState::Replaced.as_str() => ConditionKind::SiteReplaced,
+        _ if state == SiteState::Claimed.as_str() => ConditionKind::SiteReplaced,
         _ => ConditionKind::SiteInTrouble,
     };
     if sites.len() > DETAILED_MAX {

@@ -15,6 +15,7 @@
 //! | `changes` | | what a rollback undoes |
 //! | `os` | | which profiles of an OS release each site gets |
 //! | `cards` | | notices a new card, and two swarms that report as one site |
+//! | `pins` | | which key stands for a site once a colleague has left |
 //! | `sharing` | | one roster for several owners |
 //! | `alerts`, `remedies` | | what the owner learns of trouble |
 //!
@@ -31,6 +32,9 @@ mod commands;
 mod contact;
 mod orders;
 mod os;
+mod pins;
+#[cfg(test)]
+mod pins_tests;
 mod poller;
 mod remedies;
 mod roster;
@@ -59,6 +63,7 @@ pub use changes::Change;
 pub use commands::RequestedCommand;
 pub use contact::{Answer, KEEPS_OLD_SERVER};
 pub use orders::SERIALS_PER_KEY;
+pub use pins::{Pin, Protection, Rekeying, fingerprint};
 pub use poller::{Action, DownloadError, Facts, Outcome, Poller};
 pub use remedies::{command_line, remedy_at};
 pub use roster::{Assignment, Kind, Member, Release, Roster, Settings, check_name};

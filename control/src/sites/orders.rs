@@ -160,6 +160,7 @@ impl Roster {
             earlier_serials: member.earlier_serials.clone(),
             commands: member.open_commands(),
             backup: self.backup_of(member).to_owned(),
+            seal: member.pin.seal(),
         }
     }
 

@@ -168,6 +168,8 @@ pub struct Member {
     pub cards: Cards,
     #[serde(skip_serializing_if = "Alerted::is_unused")]
     pub alerted: Alerted,
+    #[serde(skip_serializing_if = "Pin::is_unused")]
+    pub pin: Pin,
     /// The running command has `--force`, and so may replace the order of a newer roster.
     #[serde(skip)]
     pub may_overtake: bool,
@@ -486,5 +488,6 @@ mod compat {
     #[test]
     fn reads_version_1() {
         skep_compat::json::<super::Roster>("site-roster");
+        skep_compat::json::<super::Pin>("site-pin");
     }
 }

@@ -157,12 +157,14 @@ impl Roster {
         for member in roster.sites.values_mut() {
             member.report_problem.clear();
             member.has_stale_report = false;
+            member.pin.forget_times();
             member.heard = member.heard.take().map(|heard| Heard {
                 report: Report {
                     serial: heard.report.serial,
                     swarm: heard.report.swarm,
                     has_data: heard.report.has_data,
                     running: heard.report.running,
+                    proven_in: heard.report.proven_in,
                     ..Report::default()
                 },
                 ..Heard::default()

@@ -3,6 +3,7 @@
 //! Invariants:
 //! - A report counts only if it is newer than every earlier one, so a server gains nothing by
 //!   repeating one.
+//! - After a rekey, it counts only if it comes from the site's own key.
 //! - A report applies to a job only if it has that job's ID.
 
 use super::orders::OLD_COPY_CURE;
@@ -16,7 +17,7 @@ const SILENT_POLLS: u64 = 3;
 const SILENT_MARGIN_SECONDS: u64 = 30;
 /// A sign of two swarms counts for this many poll intervals, because the swarm whose reports arrive
 /// may need that long to notice its twin. A site polls up to a tenth later than its interval.
-const TWIN_POLLS: u64 = TWIN_CHECK_REPORTS as u64 + 2;
+pub(super) const TWIN_POLLS: u64 = TWIN_CHECK_REPORTS as u64 + 2;
 
 /// A site's newest report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +37,8 @@ pub struct Heard {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SiteState {
     Failed,
+    /// A card whose key the owner has not accepted reports as this site.
+    Claimed,
     Silent,
     /// Two swarms report as this site.
     Duplicated,
@@ -46,6 +49,8 @@ pub enum SiteState {
     Changed,
     /// A new card has taken the place of one that had data.
     Replaced,
+    /// Whoever had the roster before a rekey can still read its orders.
+    Exposed,
     Held,
     Waiting,
     Deploying,
@@ -55,14 +60,16 @@ pub enum SiteState {
 }
 
 impl SiteState {
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 14] = [
         Self::Failed,
+        Self::Claimed,
         Self::Silent,
         Self::Duplicated,
         Self::Blocked,
         Self::Degraded,
         Self::Changed,
         Self::Replaced,
+        Self::Exposed,
         Self::Held,
         Self::Waiting,
         Self::Deploying,
@@ -73,6 +80,8 @@ impl SiteState {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Failed => "failed",
+            Self::Claimed => "claimed",
+            Self::Exposed => "exposed",
             Self::Silent => "silent",
             Self::Duplicated => "duplicated",
             Self::Replaced => "replaced",
@@ -88,7 +97,7 @@ impl SiteState {
     }
 
     pub fn is_trouble(self) -> bool {
-        self <= Self::Replaced
+        self <= Self::Exposed
     }
 }
 
@@ -112,7 +121,7 @@ pub struct Standing {
     pub message: String,
 }
 
-fn standing(state: SiteState, message: impl Into<String>) -> Standing {
+pub(super) fn standing(state: SiteState, message: impl Into<String>) -> Standing {
     let message = message.into();
     Standing { state, message }
 }
@@ -161,6 +170,9 @@ impl Heard {
 impl Member {
     pub fn is_news(&self, report: &Report) -> bool {
         match self.heard.as_ref().map(|heard| &heard.report) {
+            _ if !self.pin.believes(report) => false,
+            // The last report may be a forgery, and then its rank means nothing.
+            Some(last) if !self.pin.believes(last) => true,
             Some(last) if last.is_of_other_swarm(report) => self.cards.is_news(report, last),
             Some(last) => report.rank() > last.rank(),
             None => true,
@@ -170,8 +182,17 @@ impl Member {
     /// Takes a report that the site's key has opened. `written_by` is the latest time at which its
     /// file can have been written, in Unix seconds.
     pub fn hear(&mut self, mut report: Report, written_by: i64) {
+        if !self.pin.believes(&report) {
+            return self.hear_claim(&report, written_by);
+        }
         let is_news = self.is_news(&report);
         let last = self.heard.as_ref();
+        // An older client stores a report without its key, so the same report teaches that again.
+        let is_same =
+            |last: &Heard| last.report.swarm == report.swarm && last.report.rank() == report.rank();
+        if is_news || last.is_some_and(is_same) {
+            self.pin.follow(&report);
+        }
         self.has_stale_report =
             !is_news && last.is_some_and(|last| last.report.rank() != report.rank());
         self.report_problem.clear();
@@ -265,6 +286,10 @@ impl Roster {
             add(member.cards.describe_loss());
             own.state = own.state.min(SiteState::Replaced);
         }
+        if let Some(of_key) = self.standing_of_key(member, now) {
+            add(&of_key.message);
+            own.state = own.state.min(of_key.state);
+        }
         own
     }
 
@@ -350,7 +375,7 @@ impl Roster {
         member.cards.has_lost_data_to_new_card() && !self.is_duplicated(member, now)
     }
 
-    fn is_duplicated(&self, member: &Member, now: i64) -> bool {
+    pub(super) fn is_duplicated(&self, member: &Member, now: i64) -> bool {
         let seen_at = member.cards.twin_seen_at().filter(|_| !self.url.is_empty());
         let since = seen_at.map(|at| at.saturating_add_unsigned(SILENT_MARGIN_SECONDS));
         since.is_some_and(|since| !self.has_missed_polls(member, TWIN_POLLS, since, now))

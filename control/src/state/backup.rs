@@ -41,7 +41,9 @@ impl std::fmt::Debug for Backup {
 impl Backup {
     /// Encodes a manager's `state`. `term` is that of the last leader that the manager knows.
     pub fn encode(state: &State, term: u64) -> Vec<u8> {
-        [&term.to_le_bytes()[..], &state.to_snapshot()].concat()
+        // A colleague who leaves may keep backups, and a site's own key must outlast that.
+        let snapshot = state.to_snapshot_without(Some(&super::records::SITE_KEYS.key("")));
+        [&term.to_le_bytes()[..], &snapshot].concat()
     }
 
     /// Decodes the result of [`Backup::encode`].
@@ -122,6 +124,20 @@ mod tests {
         let backup = Backup::decode(&Backup::encode(&state(), 3)).unwrap();
         assert_eq!(backup.position(), LogPosition { term: 3, index: 7 });
         assert_eq!(backup.into_state(), state());
+    }
+
+    #[test]
+    fn no_backup_has_the_keys_of_a_site() {
+        let mut state = state();
+        let keys = crate::model::site::KeyPair {
+            private: "private".to_owned(),
+            public: "public".to_owned(),
+        };
+        let change = state.put_record("", &keys).unwrap().unwrap();
+        state.apply(8, WallTime(1), vec![change]);
+        let has_key = |bytes: Vec<u8>| bytes.windows(7).any(|part| part == b"private");
+        assert!(has_key(state.to_snapshot()));
+        assert!(!has_key(Backup::encode(&state, 3)));
     }
 
     #[test]

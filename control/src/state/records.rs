@@ -134,6 +134,8 @@ const KEY_HOLDER: RecordKind = RecordKind::for_managers("key-holder", 128 << 10)
 
 /// The swarm's enrolment as a site, its order and its progress, under the empty ID.
 const SITE: RecordKind = RecordKind::for_managers("site", 512 << 10);
+/// The keys that the site has made for itself, under the empty ID. No backup has them.
+pub(crate) const SITE_KEYS: RecordKind = RecordKind::for_managers("site-keys", 1 << 10);
 
 /// The latest restore of a backup, and while that is under way its services, each under the empty ID.
 const RESTORE: RecordKind = RecordKind::for_managers("restore", 6 << 20);
@@ -175,6 +177,7 @@ pub(crate) const KINDS: &[&RecordKind] = &[
     &NIGHTLY_BACKUP,
     &KEY_HOLDER,
     &SITE,
+    &SITE_KEYS,
     #[cfg(test)]
     &tests::NOTE,
 ];
@@ -214,6 +217,7 @@ impl RecordKind {
             &JOIN_LEDGER,
             &KEY_HOLDER,
             &SITE,
+            &SITE_KEYS,
         ]
         .contains(&self)
     }
@@ -318,6 +322,10 @@ impl Record for project_files::ProjectFiles {
 
 impl Record for site::Site {
     const KIND: &'static RecordKind = &SITE;
+}
+
+impl Record for site::KeyPair {
+    const KIND: &'static RecordKind = &SITE_KEYS;
 }
 
 impl Record for HostPath {

@@ -40,6 +40,11 @@ struct FileSection {
 impl State {
     /// Serializes the state as postcard, prefixed with the format version that it needs.
     pub fn to_snapshot(&self) -> Vec<u8> {
+        self.to_snapshot_without(None)
+    }
+
+    /// The same, but leaves out one secret or record.
+    pub(super) fn to_snapshot_without(&self, omitted: Option<&FileId>) -> Vec<u8> {
         let base = BaseSection {
             version: self.version,
             cluster: self.cluster.clone(),
@@ -58,8 +63,12 @@ impl State {
             cursors: self.cursors.clone(),
             attachments: self.attachments.values().cloned().collect(),
         };
+        let files = self.files.values();
         let stored = FileSection {
-            files: self.files.values().cloned().collect(),
+            files: files
+                .filter(|file| Some(&file.id) != omitted)
+                .cloned()
+                .collect(),
         };
         // In-memory serialization cannot fail for types without maps of unknown length.
         let bytes = postcard::to_allocvec(&(base, locking, networking, stored));

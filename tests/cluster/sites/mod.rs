@@ -5,6 +5,7 @@ mod backups;
 mod colleagues;
 mod commands;
 mod guide;
+mod leavers;
 mod limits;
 mod links;
 mod many;

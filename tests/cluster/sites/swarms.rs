@@ -39,6 +39,8 @@ fn a_running_swarm_becomes_a_site_and_a_new_leader_carries_on() {
         "3/3"
     );
 
+    // From here on, the orders open only with the key that the first leader has made.
+    channel.publish("rekey", "shops/recovery.key");
     channel.publish("release", "shop.2.skep");
     assert_serves(&boards[2], "2 nowhere");
     boards[0].power_off();
@@ -75,6 +77,13 @@ fn a_running_swarm_becomes_a_site_and_a_new_leader_carries_on() {
     channel.sh(&other).fails_with("is the site berlin");
     boards[2].skep(&["sites", "leave"]).ok();
     boards[2].skep(&["sites", "leave"]).fails_with("no site");
+    assert_serves(&boards[2], "2 Ulm");
+
+    join(&channel, &boards[2]);
+    channel.wait_for("berlin", &["claimed"]);
+    let fingerprint = boards[2].skep(&["sites", "fingerprint"]);
+    channel.publish("set", &format!("berlin --accept-key {}", fingerprint.ok()));
+    channel.wait_for("berlin", &["running"]);
     assert_serves(&boards[2], "2 Ulm");
 }
 

@@ -7,6 +7,7 @@
 //! - A good release is blamed only if an outage ended just as it was rolled back.
 //! - Without faults, every site comes to run what it should, and then writes nothing.
 
+mod leavers;
 mod owners;
 mod server;
 mod site;

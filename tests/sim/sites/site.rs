@@ -3,10 +3,10 @@
 use super::server::Server;
 use super::stack::{CUTS_LINK, Stack};
 use crate::rng::Rng;
-use skep_channel::{open_order, order_path, report_path, seal_report};
+use skep_channel::{new_key_pair, open_order, order_path, report_path, seal_own_report};
 use skep_control::model::Millis;
 use skep_control::model::site::{
-    Blob, CommandResult, CommandState, Enrolment, Order, Report, Site, SiteRequest, Stage,
+    Blob, CommandResult, CommandState, Enrolment, KeyPair, Order, Report, Site, SiteRequest, Stage,
 };
 use skep_control::sites::{Action, Answer, DownloadError, Facts, Kind, Outcome, Poller};
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +18,7 @@ const ACTIONS_MAX: usize = 40;
 
 pub(super) struct SimSite {
     pub(super) record: Site,
+    pub(super) pair: KeyPair,
     poller: Poller,
     term: u64,
     pub(super) stack: Stack,
@@ -50,6 +51,7 @@ impl SimSite {
             record: Site::after(None, SiteRequest::Enrol(enrolment))
                 .unwrap()
                 .unwrap(),
+            pair: new_key_pair().unwrap(),
             poller: Poller::default(),
             term: 1,
             stack: Stack::default(),
@@ -192,7 +194,7 @@ impl SimSite {
             return Answer::Refused("not found".to_owned());
         };
         if file != self.opened_file || file.is_empty() {
-            match open_order(&file, &self.record.enrolment) {
+            match open_order(&file, &self.record.enrolment, &self.pair) {
                 Ok(order) => self.opened_order = order,
                 Err(reason) => return Answer::Refused(reason),
             }
@@ -216,7 +218,7 @@ impl SimSite {
             let enrolment = &self.record.enrolment;
             server.put(
                 report_path(&enrolment.name),
-                seal_report(enrolment, report).unwrap(),
+                seal_own_report(&self.record, &self.pair, report).unwrap(),
             );
         }
     }

@@ -130,7 +130,7 @@ impl Source {
         if let Some(destination) = Destination::find(&file.operand)? {
             check()?;
             let passphrase = file.passphrase.read("Passphrase of the backup: ")?;
-            let stored = destination.choose(&passphrase, file.lists_all)?;
+            let (stored, passphrase) = destination.choose(passphrase, file.lists_all)?;
             let source = Self {
                 path: stored.title.clone(),
                 passphrase,

@@ -6,9 +6,10 @@ use crate::server::{self, Server};
 use crate::sharing::{KEY_FILE, Shared};
 use crate::some_sites;
 use skep_base::disk::Durability;
-use skep_base::provision::{SETTINGS_FILE, SITE_CARD_FILE};
+use skep_base::provision::{SETTINGS_FILE, SITE_CARD_FILE, SITE_FILE};
 use skep_channel::{Files as _, cards_path, open_cards, seal_cards};
 use skep_console::exit::{self, CliResult};
+use skep_control::model::site::Route;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Component, Path, PathBuf};
@@ -42,10 +43,21 @@ fn read_files(dir: &Path) -> BTreeMap<String, String> {
     files
 }
 
+/// A former colleague can open the uploaded files, so they lack the server's present password.
+/// Whoever downloads them writes the enrolment again.
+fn files_to_upload(directory: &Directory, name: &str) -> CliResult<BTreeMap<String, String>> {
+    let mut enrolment = directory.roster.enrolment(name, directory.member(name)?);
+    enrolment.route = Route::default();
+    let text = serde_json::to_string_pretty(&enrolment).map_err(|error| error.to_string())?;
+    let mut files = read_files(&directory.site_dir(name));
+    files.insert(format!("founder/{SITE_FILE}"), text);
+    Ok(files)
+}
+
 fn write_files(dir: &Path, files: &BTreeMap<String, String>) -> CliResult {
     // The enrolment shows that the directory is complete, so it comes last.
     let mut files: Vec<_> = files.iter().collect();
-    files.sort_by_key(|(name, _)| name.ends_with(skep_base::provision::SITE_FILE));
+    files.sort_by_key(|(name, _)| name.ends_with(SITE_FILE));
     for (name, text) in files {
         // A site has the key that seals these files, so their names are not trusted.
         let mut parts = Path::new(name).components();
@@ -120,7 +132,7 @@ impl Directory {
             if self.has_cards(name, &member.key) {
                 new.push((
                     path,
-                    seal_cards(name, &member.key, &read_files(&self.site_dir(name)))?,
+                    seal_cards(name, &member.key, &files_to_upload(self, name)?)?,
                 ));
             } else if let Some(former) = &shared.former
                 && let Some(file) = former.read(&path)?

@@ -1,12 +1,13 @@
 //! Makes a channel, and changes what all its sites have in common: its URLs, webhook and signing key.
 
 use crate::directory::{Directory, RECOVERY_FILE, write_private};
-use crate::sharing::{OnConflict, change};
+use crate::sharing::{OnConflict, REKEYED_FORMAT, change};
+use crate::{reports, survey};
 use skep_base::disk::Durability;
 use skep_channel::Signer;
 use skep_console::exit::{CliResult, Exit};
 use skep_control::model::site::Command;
-use skep_control::sites::{Roster, Settings};
+use skep_control::sites::{Rekeying, Roster, Settings};
 use skep_http::{FileServer, Webhook};
 use skep_images::bundle::SecretKey;
 use std::collections::BTreeMap;
@@ -35,6 +36,7 @@ pub struct Created {
 pub struct Rekeyed {
     /// The commands that had not begun, by site.
     pub withdrawn: BTreeMap<String, Vec<Command>>,
+    pub sites: BTreeMap<String, Rekeying>,
     /// What the colleagues need again, if skep uploads.
     pub shared_key: Option<PathBuf>,
 }
@@ -138,11 +140,33 @@ pub fn init(path: &Path, options: &ChannelOptions<'_>, defaults: Settings) -> Cl
     })
 }
 
-/// Replaces the key that signs the orders, and the one that opens the shared roster.
+impl Directory {
+    /// Shuts the holders of earlier rosters out of one site, as far as that is possible.
+    pub(crate) fn rekey_site(&mut self, name: &str) -> CliResult<Rekeying> {
+        self.roster.skep_sites = REKEYED_FORMAT;
+        let passphrase = skep_channel::new_site_key()?;
+        Ok(self.roster.rekey_site(name, passphrase, self.now))
+    }
+}
+
+/// Replaces the key that signs the orders, and the one that opens the shared roster. Seals each
+/// site's orders to its own key.
 pub fn rekey(dir: &Path, recovery: &SecretKey) -> CliResult<Rekeyed> {
     change(dir, OnConflict::Merge, |directory| {
+        // The colleague may have written any report by now, so none replaces a key that is known.
+        let sites = directory.roster.sites.iter();
+        let unknown = sites.filter(|(_, member)| member.pin.fingerprint().is_none());
+        let unknown: Vec<_> = unknown.map(|(name, _)| name.clone()).collect();
+        let unknown: Vec<_> = unknown.iter().map(String::as_str).collect();
+        reports::read_or_warn(directory, Some(&unknown));
         let generation = directory.roster.generation + 1;
         Signer::replace(&mut directory.roster, recovery, generation)?;
+        directory.roster.skep_sites = REKEYED_FORMAT;
+        let names: Vec<_> = directory.roster.sites.keys().cloned().collect();
+        let mut rekeyed = BTreeMap::new();
+        for name in names {
+            rekeyed.insert(name.clone(), directory.rekey_site(&name)?);
+        }
         // The new signing key is in the roster, which the holder of the old shared key could read.
         if let Some(shared) = &mut directory.shared {
             let former = std::mem::replace(&mut shared.key.key, skep_channel::new_site_key()?);
@@ -154,8 +178,10 @@ pub fn rekey(dir: &Path, recovery: &SecretKey) -> CliResult<Rekeyed> {
             .map(|(name, member)| (name.clone(), member.withdraw_commands()))
             .collect();
         directory.publish()?;
+        survey::warn_of_exposure(&directory.roster, dir);
         Ok(Rekeyed {
             withdrawn,
+            sites: rekeyed,
             shared_key: directory.shared_key_file(),
         })
     })

@@ -12,7 +12,7 @@
 //! Invariant: the roster is written first and in one step. Each save then repairs whatever in
 //! `public` differs from it, so a command can be killed at any point.
 
-use crate::sharing::{self, KEY_FILE, SHARED_FORMAT, Shared};
+use crate::sharing::{self, KEY_FILE, REKEYED_FORMAT, SHARED_FORMAT, Shared};
 use skep_base::disk::{Durability, io_error};
 use skep_base::provision::SITE_FILE;
 use skep_channel::{BLOBS_DIR, ORDERS_DIR, REPORTS_DIR, Signer};
@@ -362,7 +362,7 @@ impl Directory {
         Ok(written)
     }
 
-    /// The file lets the owner read a site's backups on this computer.
+    /// The files let the owner read a site's backups on this computer.
     fn write_backup_passphrase(&self, name: &str, member: &Member) -> CliResult {
         if self.roster.backup_of(member).is_empty() {
             return Ok(());
@@ -375,10 +375,22 @@ impl Directory {
             ));
         }
         fs::create_dir_all(&dir).map_err(failed("mkdir", &dir))?;
-        let line = skep_channel::backup_passphrase(&member.key)? + "\n";
+        let mut all = member.pin.backup_passphrases.clone();
+        let of_enrolment = skep_channel::backup_passphrase(&member.key)?;
+        all.insert(0, of_enrolment.clone());
+        let newest = all.values().next_back().filter(|_| member.pin.is_sealed());
+        let current = newest.unwrap_or(&of_enrolment);
+        for (generation, other) in all.iter().filter(|(_, other)| *other != current) {
+            // An earlier site of the same name may have had other passphrases.
+            let id = skep_channel::key_id(&member.key);
+            let file = dir.join(format!("{name}.{generation}.{id}"));
+            write_private(&file, format!("{other}\n").as_bytes(), Durability::Cached)?;
+        }
+        let line = format!("{current}\n");
         let file = dir.join(name);
+        let is_lost = |present: String| all.values().all(|known| known != present.trim());
         // A site that was added again has a new key, and its earlier backups need the old passphrase.
-        if fs::read(&file).is_ok_and(|present| present != line.as_bytes()) {
+        if fs::read_to_string(&file).is_ok_and(is_lost) {
             let earlier = dir.join(format!("{name}.before-{}", self.now));
             fs::rename(&file, earlier).map_err(failed("rename", &file))?;
         }
@@ -411,7 +423,7 @@ fn read_roster(file: &Path) -> CliResult<Roster> {
         format!("{} is damaged: {cure}: {error}", file.display())
     })?;
     match roster.skep_sites {
-        1 | SHARED_FORMAT => Ok(roster),
+        1 | SHARED_FORMAT | REKEYED_FORMAT => Ok(roster),
         other => Err(format!(
             "{} has the format {other}: use a newer skep",
             file.display()

@@ -86,9 +86,11 @@ impl Patterns {
         for (name, member) in &roster.sites {
             patterns.add(member.key.as_bytes(), || format!("the key of site {name}"));
             let passphrase = skep_channel::backup_passphrase(&member.key).unwrap_or_default();
-            patterns.add(passphrase.as_bytes(), || {
-                format!("the passphrase of the backups of site {name}")
-            });
+            for passphrase in member.pin.backup_passphrases.values().chain([&passphrase]) {
+                patterns.add(passphrase.as_bytes(), || {
+                    format!("the passphrase of the backups of site {name}")
+                });
+            }
             for file in ["admin.access", "founder/founder.pem", "member/join-token"] {
                 let content = fs::read(directory.site_dir(name).join(file)).unwrap_or_default();
                 patterns.add(private_part(&content), || format!("sites/{name}/{file}"));

@@ -7,7 +7,8 @@ use skep_base::disk::Durability;
 use skep_base::provision::SITE_FILE;
 use skep_client::{Client, RequestError};
 use skep_console::exit::{self, CliResult, Exit};
-use skep_control::sites::{Roster, Settings, check_name};
+use skep_control::model::site::Enrolment;
+use skep_control::sites::{Protection, Roster, SERIALS_PER_KEY, Settings, check_name};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -121,6 +122,11 @@ fn add_sites(directory: &mut Directory, named: &NamedSites<'_>) -> CliResult<Sit
         }
         let key = key_of_new_site(directory, name)?;
         directory.roster.add(name, key, settings.clone());
+        // A former colleague may have the files that were left here before a rekey.
+        let first_serial = directory.roster.generation * SERIALS_PER_KEY;
+        if left_enrolment(directory, name).is_some_and(|left| left.serial_min < first_serial) {
+            directory.rekey_site(name)?;
+        }
     }
     let names: Vec<_> = sites.iter().map(|(name, _)| name.as_str()).collect();
     check::sites(directory, &names)?;
@@ -132,6 +138,11 @@ fn add_sites(directory: &mut Directory, named: &NamedSites<'_>) -> CliResult<Sit
     directory.write_card_dir()?;
     directory.publish()?;
     Ok(SiteFiles::new(&names, directory.site_dir("")))
+}
+
+fn left_enrolment(directory: &Directory, name: &str) -> Option<Enrolment> {
+    let text = skep_provision::read_text(&directory.site_file(name)).unwrap_or_default();
+    skep_channel::parse_enrolment(&text).ok()
 }
 
 /// A command that was killed, or a newer copy of the roster, may have left the site's directory. A
@@ -151,8 +162,7 @@ fn key_of_new_site(directory: &Directory, name: &str) -> CliResult<String> {
         directory.retire_site_dir(name)?;
         return Ok(skep_channel::new_site_key()?);
     }
-    let text = skep_provision::read_text(&directory.site_file(name)).unwrap_or_default();
-    let left = skep_channel::parse_enrolment(&text).ok();
+    let left = left_enrolment(directory, name);
     let left =
         left.filter(|left| left.name == name && left.recovery_key == directory.roster.recovery_key);
     left.map(|left| left.key).ok_or_else(|| {
@@ -206,7 +216,35 @@ pub fn join(client: &Client, dir: &Path, name: &str) -> CliResult {
             status.name
         )));
     }
-    client.enrol_site(enrolment).map_err(explain)
+    client.enrol_site(enrolment).map_err(explain)?;
+    if status.name.is_empty() && directory.member(name)?.pin.protection != Protection::Enrolment {
+        exit::warn(&format!(
+            "Site {name} has had a rekey, so accept this fleet once it has reported: give what \"skep sites \
+             fingerprint\" prints to \"skep sites set {} {name} --accept-key\".",
+            directory.name()
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the fingerprint of the site that the fleet of `client` is.
+pub fn fingerprint(client: &Client) -> CliResult<String> {
+    let status = client.site_status().map_err(explain)?;
+    let host = client.host();
+    if status.name.is_empty() {
+        Err(
+            format!("the fleet at {host} is no site: choose another, or run \"skep sites join\"")
+                .into(),
+        )
+    } else if status.fingerprint.is_empty() {
+        Err(format!(
+            "site {} has no key of its own yet: its leader needs skep 0.5.0 or later, and room on its card",
+            status.name
+        )
+        .into())
+    } else {
+        Ok(status.fingerprint)
+    }
 }
 
 /// Makes the swarm of `client` take no more orders.

@@ -10,7 +10,7 @@ use crate::sharing::{OnConflict, change};
 use serde::{Deserialize, Serialize};
 use skep_base::disk::Durability;
 use skep_console::exit::{self, CliResult};
-use skep_control::sites::{Settings, check_name};
+use skep_control::sites::{Pin, Settings, check_name};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -27,6 +27,11 @@ struct Kept {
     release: Option<String>,
     #[serde(default)]
     is_pinned: bool,
+    #[serde(default)]
+    pin: Pin,
+    /// That of the roster.
+    #[serde(default)]
+    generation: u64,
 }
 
 /// Removes sites, and returns where their files are kept.
@@ -70,6 +75,8 @@ fn keep_settings(directory: &Directory, name: &str) -> CliResult {
         settings: member.settings.clone(),
         release: member.running().map(str::to_owned),
         is_pinned: member.is_pinned,
+        pin: member.pin.clone(),
+        generation: directory.roster.generation,
     };
     let dir = directory.site_dir(name);
     skep_console::sys::create_private_dir(&dir).map_err(failed("mkdir", &dir))?;
@@ -114,6 +121,11 @@ fn bring_back<'a>(directory: &mut Directory, entries: &'a [String]) -> CliResult
         let kept: Kept = serde_json::from_slice(&json)
             .map_err(|error| format!("{}: {error}", path.display()))?;
         directory.roster.add(name, kept.key, kept.settings);
+        directory.member_mut(name)?.pin = kept.pin;
+        // Whoever has left since the removal has the site's files too.
+        if kept.generation < directory.roster.generation {
+            directory.rekey_site(name)?;
+        }
         // The site returns as if it had been pinned meanwhile, so that it goes to no older release.
         let releases = &directory.roster.releases;
         let release = kept.release.filter(|digest| releases.contains_key(digest));

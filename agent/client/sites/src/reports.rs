@@ -11,7 +11,7 @@ use crate::probe::PROBE_NAME;
 use crate::server::{Backoff, Server, THREADS};
 use skep_base::disk::Durability;
 use skep_channel::{
-    DIAGNOSIS_BYTES_MAX, REPORT_BYTES_MAX, diagnosis_path, open_report, outputs_path, report_path,
+    DIAGNOSIS_BYTES_MAX, REPORT_BYTES_MAX, Signer, diagnosis_path, outputs_path, report_path,
 };
 use skep_console::exit::{self, CliResult};
 use skep_console::time;
@@ -34,8 +34,10 @@ const QUIET_TIME: Duration = Duration::from_secs(5);
 const TIME_MIN: i64 = 1_735_689_600;
 
 /// What the channel has of one site.
-#[derive(Default)]
 struct Found {
+    signer: Arc<Signer>,
+    /// The reports that are not proven to be the sealed site's own, with their times.
+    claims: Vec<(Report, i64)>,
     /// The newest report, and the latest time at which it can have been written.
     report: Option<(Report, i64)>,
     diagnosis: Option<Diagnosis>,
@@ -102,7 +104,8 @@ pub(crate) fn read(directory: &mut Directory, only: Option<&[&str]>) -> CliResul
     let mut failure = None;
     // Sites go on reporting while this reads, so a report's age counts only up to the start.
     directory.now = time::own_now().seconds;
-    let mut all = find_all(directory, only);
+    let signer = Arc::new(Signer::of(&directory.roster)?);
+    let mut all = find_all(directory, only, &signer);
     blame_broken_files(directory, &mut all);
     let total = all.len();
     let mut unread = 0;
@@ -124,7 +127,7 @@ pub(crate) fn read(directory: &mut Directory, only: Option<&[&str]>) -> CliResul
         if let Some(Unread::Failed(reason) | Unread::Broken(reason)) = found.unread {
             failure.get_or_insert(reason);
         }
-        if let Some((report, written_by)) = found.report {
+        for (report, written_by) in found.report.into_iter().chain(found.claims) {
             member.hear(report, written_by);
         }
         if let Some(refusal) = found.refusal {
@@ -184,7 +187,11 @@ fn blame_broken_files(directory: &Directory, all: &mut [(String, Found)]) {
     }
 }
 
-fn find_all(directory: &Directory, only: Option<&[&str]>) -> Vec<(String, Found)> {
+fn find_all(
+    directory: &Directory,
+    only: Option<&[&str]>,
+    signer: &Arc<Signer>,
+) -> Vec<(String, Found)> {
     let sites = directory.roster.sites.iter();
     let is_wanted = |name: &str| only.is_none_or(|only| only.binary_search(&name).is_ok());
     let sites: Vec<_> = sites.filter(|(name, _)| is_wanted(name)).collect();
@@ -201,7 +208,7 @@ fn find_all(directory: &Directory, only: Option<&[&str]>) -> Vec<(String, Found)
         let server = Server::with_backoff(url, &backoff).ok();
         let mut former = Server::with_backoff(former_url, &former_backoff).ok();
         while let Some((name, member)) = sites.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let mut found = Found::default();
+            let mut found = Found::new(signer);
             found.read_local(&public, name, member, url.is_empty());
             if failures.load(Ordering::Relaxed) >= FAILURES_MAX {
                 found.unread = Some(Unread::Skipped);
@@ -257,6 +264,19 @@ fn written_by(modified: Option<SystemTime>) -> i64 {
 }
 
 impl Found {
+    fn new(signer: &Arc<Signer>) -> Self {
+        Self {
+            signer: signer.clone(),
+            claims: Vec::new(),
+            report: None,
+            diagnosis: None,
+            outputs: Vec::new(),
+            refusal: None,
+            unread: None,
+            is_at_former_url: false,
+        }
+    }
+
     fn read_local(&mut self, public: &Path, name: &str, member: &Member, is_only_source: bool) {
         let path = public.join(report_path(name));
         // Opening a FIFO would block.
@@ -279,6 +299,8 @@ impl Found {
         // What a stick has left here stays while the server gets newer reports, and is no trouble.
         if !is_only_source {
             self.report.take_if(|(report, _)| !member.is_news(report));
+            self.claims
+                .retain(|(report, _)| member.pin.is_claim(report));
         }
     }
 
@@ -301,7 +323,8 @@ impl Found {
         ] {
             if is_wanted
                 && let Ok(Some(file)) = get(&path, DIAGNOSIS_BYTES_MAX)
-                && let Ok(mut report) = open_report(&file.bytes, name, &member.key)
+                && let Ok(mut report) = self.signer.open_report(&file.bytes, name, member)
+                && member.pin.believes(&report)
             {
                 self.take_answers(&mut report, member);
             }
@@ -310,11 +333,13 @@ impl Found {
 
     /// Returns false if the server does not serve the request.
     fn read_former(&mut self, server: &Server, name: &str, member: &Member) -> bool {
-        let mut former = Self::default();
+        let mut former = Self::new(&self.signer);
         former.read_remote(server, name, member, false);
         let rank = |found: &Self| found.report.as_ref().map(|(report, _)| report.rank());
         let has_responded = former.unread.is_none();
-        if rank(&former) > rank(self) {
+        // A site that was off during a move and a rekey still needs its order at the former server.
+        let has_nothing = self.report.is_none() && self.claims.is_empty();
+        if rank(&former) > rank(self) || has_nothing && !former.claims.is_empty() {
             former.unread = self.unread.take();
             former.is_at_former_url = true;
             *self = former;
@@ -323,11 +348,14 @@ impl Found {
     }
 
     fn add(&mut self, bytes: &[u8], modified: Option<SystemTime>, name: &str, member: &Member) {
-        let mut report = match open_report(bytes, name, &member.key) {
+        let mut report = match self.signer.open_report(bytes, name, member) {
             Ok(report) => report,
             Err(reason) => return self.refusal = Some(reason),
         };
         self.refusal = None;
+        if !member.pin.believes(&report) {
+            return self.claims.push((report, written_by(modified)));
+        }
         self.take_answers(&mut report, member);
         if self.report.as_ref().is_none_or(|(other, _)| {
             other.rank() < report.rank() || other.is_of_other_swarm(&report)

@@ -7,7 +7,7 @@ use crate::sharing::{OnConflict, change_with_upload};
 use crate::waves::{self, RolloutOptions, RolloutStatus};
 use crate::{check, jobs, reports, survey};
 use skep_console::exit::{self, CliResult, Exit};
-use skep_control::sites::{Kind, Named, RolloutPlan, Settings};
+use skep_control::sites::{Kind, Named, RolloutPlan, Settings, SiteState};
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -39,6 +39,8 @@ pub struct SetOptions<'a> {
     pub unset: &'a [String],
     /// The named sites go on with the data that their new cards have.
     pub accepts_new_card: bool,
+    /// The fingerprint of the key to which the one named site's orders are to be sealed.
+    pub accepted_key: Option<&'a str>,
     pub channel: ChannelOptions<'a>,
     pub rollout: RolloutOptions<'a>,
 }
@@ -54,6 +56,10 @@ pub fn set(
         options.channel.upload,
         OnConflict::Merge,
         |directory| {
+            // This comes first, because an exposed site's forged report can make the roster look outdated.
+            if let Some(fingerprint) = options.accepted_key {
+                accept_key(directory, changes, fingerprint)?;
+            }
             refuse_older_settings(directory, changes, options.rollout.is_forced)?;
             if let Some(url) = options.channel.url {
                 directory.roster.set_url(channel::parse_url("--url", url)?);
@@ -192,10 +198,44 @@ fn plan_of_values(
     Ok(has_waves.then_some(plan))
 }
 
+fn accept_key(directory: &mut Directory, changes: &Changes<'_>, fingerprint: &str) -> CliResult {
+    let names = match changes {
+        Changes::Sites(named) => named.sorted_names(),
+        Changes::Defaults(_) => Vec::new(),
+    };
+    let [name] = names[..] else {
+        return Err(Exit::failure(
+            "--accept-key is for one site: name only that",
+        ));
+    };
+    reports::read_or_warn(directory, Some(&names));
+    let member = directory.member_mut(name)?;
+    member
+        .accept_key(fingerprint)
+        .map_err(|reason| format!("site {name} {reason}"))?;
+    if !member.pin.is_sealed() {
+        exit::warn(&format!(
+            "WARNING: site {name} is exposed: whoever had an old key can read its orders, and pass for it"
+        ));
+    }
+    Ok(())
+}
+
 fn accept_new_cards(directory: &mut Directory, names: &[&str]) -> CliResult {
     reports::read_or_warn(directory, Some(names));
     for name in names {
+        let state = directory
+            .roster
+            .standing(directory.member(name)?, directory.now)
+            .state;
         if !directory.member_mut(name)?.cards.accept_loss() {
+            if state == SiteState::Claimed {
+                return Err(format!(
+                    "site {name} has had a rekey, so its new card needs --accept-key first, with what \
+                     \"skep sites fingerprint\" prints on that card"
+                )
+                .into());
+            }
             return Err(format!("site {name} has no new card that lacks data").into());
         }
     }

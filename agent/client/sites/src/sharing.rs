@@ -18,6 +18,10 @@ use std::time::Duration;
 pub(crate) const KEY_FILE: &str = "sites.key";
 /// The format of a shared roster. 0.3.0 refuses it, and so cannot change it behind the server's back.
 pub(crate) const SHARED_FORMAT: u32 = 2;
+/// The formats of a roster and of its `sites.key` after a rekey. 0.4.0 refuses both, because it would
+/// drop the pins, and seal the orders with the keys that the former colleague has.
+pub(crate) const REKEYED_FORMAT: u32 = 3;
+const REKEYED_KEY_FORMAT: u32 = 2;
 /// How often a command starts again after another has overtaken it.
 const TRIES_MAX: usize = 20;
 /// The longest pause before it does so, in ms. A random one keeps the two from meeting again.
@@ -118,7 +122,7 @@ pub(crate) fn read_key(dir: &Path) -> CliResult<Option<SharedKey>> {
     }
     let bytes = fs::read(&path).map_err(failed("read", &path))?;
     match serde_json::from_str::<SharedKey>(&skep_units::text::decode(&bytes)) {
-        Ok(key) if key.skep_sites_key == 1 => Ok(Some(key)),
+        Ok(key) if matches!(key.skep_sites_key, 1 | REKEYED_KEY_FORMAT) => Ok(Some(key)),
         _ => Err(format!(
             "{} is damaged, or of a newer skep: copy it again from a colleague",
             path.display()
@@ -283,7 +287,11 @@ impl Directory {
         let Some(shared) = &self.shared else {
             return Ok(());
         };
-        let text = serde_json::to_string(&shared.key).map_err(|error| error.to_string())? + "\n";
+        let mut key = shared.key.clone();
+        if self.roster.skep_sites == REKEYED_FORMAT {
+            key.skep_sites_key = REKEYED_KEY_FORMAT;
+        }
+        let text = serde_json::to_string(&key).map_err(|error| error.to_string())? + "\n";
         write_private(
             &self.path.join(KEY_FILE),
             text.as_bytes(),
@@ -298,7 +306,7 @@ impl Directory {
         let Some(shared) = &mut self.shared else {
             return Ok(());
         };
-        self.roster.skep_sites = SHARED_FORMAT;
+        self.roster.skep_sites = self.roster.skep_sites.max(SHARED_FORMAT);
         let sharing = self.roster.sharing.get_or_insert_default();
         if sharing.upload.is_empty() {
             sharing.upload.clone_from(&shared.key.upload);

@@ -5,12 +5,13 @@
 use crate::directory::Directory;
 use crate::filter::Filter;
 use crate::reports;
+use crate::sharing::REKEYED_FORMAT;
 use skep_console::exit::{self, CliResult};
 use skep_control::model::clean_name;
 use skep_control::model::health::Condition;
 use skep_control::model::site::{CommandResult, Report};
 use skep_control::sites::{
-    Kind, Member, Roster, Settings, SiteState, Standing, command_line, remedy_at,
+    Kind, Member, Protection, Roster, Settings, SiteState, Standing, command_line, remedy_at,
 };
 use std::path::Path;
 
@@ -73,6 +74,29 @@ pub fn warn_of_former_url(roster: &Roster) {
     if !names.is_empty() {
         exit::warn(&format!(
             "Keep the earlier URL and password working: {} may still use them.",
+            crate::some_sites(&names)
+        ));
+    }
+}
+
+/// Names the sites whose orders a former colleague can still read, and what ends that.
+pub fn warn_of_exposure(roster: &Roster, dir: &Path) {
+    let dir = dir.display();
+    if roster.generation > 0 && roster.skep_sites < REKEYED_FORMAT {
+        exit::warn(
+            "WARNING: an older skep has made the last rekey, so all sites of that time are exposed to \
+             whoever had the old key: run \"skep sites upgrade\", and then \"skep sites rekey\" again.",
+        );
+    }
+    let sites = roster.sites.iter();
+    let exposed = sites.filter(|(_, member)| member.pin.protection == Protection::Exposed);
+    let names: Vec<_> = exposed.map(|(name, _)| name.as_str()).collect();
+    if !names.is_empty() {
+        exit::warn(&format!(
+            "WARNING: exposed: {}. Whoever had the old key can still pass for each, and read its orders \
+             and backups, with every secret and password that it shares with other sites. To end that, \
+             give it skep 0.5.0 or later with \"skep sites upgrade\", and then run \"skep sites set {dir} \
+             SITE --accept-key FINGERPRINT\" with what \"skep sites fingerprint\" prints there.",
             crate::some_sites(&names)
         ));
     }
@@ -141,6 +165,27 @@ impl<'a> Site<'a> {
                 "--accept-new-card",
             ]);
             message += &format!(". When the site has the data that you want, run `{accept}`");
+        }
+        let is_exposed = self.member.pin.protection == Protection::Exposed;
+        if is_exposed || self.standing.state == SiteState::Claimed {
+            let accept = command_line(&[
+                "skep",
+                "sites",
+                "set",
+                &self.directory.name(),
+                self.name,
+                "--accept-key",
+            ]);
+            message += if !is_exposed {
+                ". If that card is yours,"
+            } else if self.member.pin.fingerprint().is_some() {
+                ". To end the exposure,"
+            } else {
+                ". To end the exposure, wait for a report of skep 0.5.0 or later, which `skep sites upgrade` installs. Then"
+            };
+            message += &format!(
+                " run `skep sites fingerprint` on its board, and give the result to `{accept}`"
+            );
         }
         // A released node reports its refusal of a deploy, with the remedy, only as a sentence.
         if message.contains(" | skep ") {

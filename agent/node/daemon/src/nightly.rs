@@ -99,7 +99,9 @@ impl Look {
         };
         if job.schedule.is_ordered {
             let site = self.site.as_ref().ok_or("this fleet is no longer a site")?;
-            job.schedule.passphrase = skep_channel::backup_passphrase(&site.enrolment.key)?;
+            job.schedule.passphrase = skep_channel::backup_passphrases(site)?
+                .pop()
+                .unwrap_or_default();
             job.proxy.clone_from(&site.route.proxy);
         }
         Ok(job)

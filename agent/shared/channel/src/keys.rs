@@ -5,18 +5,21 @@
 //! | recovery key | offline | signs the *grant*, which names the signing key |
 //! | signing key | in the roster | signs orders |
 //! | site key | in the roster, and on its site | seals that site's orders and reports |
+//! | key pair | on its site, and the public half in the roster | does that too, after a rekey |
 //! | shared key | in each owner's `sites.key` | seals the roster in the channel |
 
+use crate::pairs;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac;
 use ring::rand::{SecureRandom as _, SystemRandom};
+use skep_control::model::site::{KeyPair, Site};
 use skep_control::sites::{Roster, SERIALS_PER_KEY};
 use skep_images::bundle::{PublicKey, SecretKey};
 use std::ops::Range;
 
-const KEY_BYTES: usize = 32;
+pub(crate) const KEY_BYTES: usize = 32;
 /// Begins the text that the recovery key signs, so that no other signature of it is a grant.
 const GRANT_START: &str = "skep-grant-1";
 
@@ -27,7 +30,7 @@ pub(crate) fn random_bytes<const N: usize>() -> Result<[u8; N], String> {
     Ok(bytes)
 }
 
-/// Returns a site key, or a shared key.
+/// Returns a site key, a shared key, or a passphrase.
 ///
 /// # Errors
 /// The system gives no random bytes.
@@ -35,8 +38,8 @@ pub fn new_site_key() -> Result<String, String> {
     Ok(STANDARD.encode(random_bytes::<KEY_BYTES>()?))
 }
 
-/// Returns the passphrase of the nightly backups of the site with this key. It reveals nothing of
-/// the key.
+/// Returns the passphrase of the nightly backups of the site with this key, until its orders are
+/// sealed to its key pair. It reveals nothing of the key.
 ///
 /// # Errors
 /// The key is damaged.
@@ -45,18 +48,32 @@ pub fn backup_passphrase(site_key: &str) -> Result<String, String> {
     Ok(STANDARD.encode(hmac::sign(&secret, b"backup")))
 }
 
+/// Returns every passphrase that a site's nightly backups have had. New ones get the last.
+///
+/// # Errors
+/// The site's key is damaged.
+pub fn backup_passphrases(site: &Site) -> Result<Vec<String>, String> {
+    let mut passphrases = vec![backup_passphrase(&site.enrolment.key)?];
+    if let Some(seal) = &site.order.seal {
+        passphrases.extend_from_slice(&seal.backup_passphrases);
+    }
+    Ok(passphrases)
+}
+
+pub(crate) fn decode_key(text: &str) -> Result<[u8; KEY_BYTES], String> {
+    let bytes = STANDARD.decode(text).unwrap_or_default();
+    bytes
+        .try_into()
+        .map_err(|_| "the site's key is damaged".to_owned())
+}
+
 pub(crate) struct SiteKey {
-    secret: hmac::Key,
+    pub(crate) secret: hmac::Key,
 }
 
 impl SiteKey {
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let bytes = STANDARD
-            .decode(text)
-            .ok()
-            .filter(|key| key.len() == KEY_BYTES);
-        let bytes = bytes.ok_or("the site's key is damaged")?;
-        let secret = hmac::Key::new(hmac::HMAC_SHA256, &bytes);
+        let secret = hmac::Key::new(hmac::HMAC_SHA256, &decode_key(text)?);
         Ok(Self { secret })
     }
 
@@ -90,10 +107,12 @@ impl SiteKey {
     }
 }
 
-/// Signs the orders of one roster.
+/// Signs the orders of one roster, and opens its reports.
 pub struct Signer {
     pub(crate) key: SecretKey,
     pub(crate) grant: String,
+    pub(crate) pair: KeyPair,
+    pub(crate) generation: u64,
 }
 
 impl Signer {
@@ -105,6 +124,8 @@ impl Signer {
         Ok(Self {
             key: key.map_err(|error| format!("the signing key: {error}"))?,
             grant: roster.grant.clone(),
+            pair: pairs::of_owner(&roster.signing_key),
+            generation: roster.generation,
         })
     }
 

@@ -9,6 +9,8 @@
 //! roster/, cards/       what several owners share: see `revisions`
 //! ```
 //!
+//! After a rekey, the site's own key pair seals them too: see `pairs`.
+//!
 //! Invariant: nothing in an order or a report is used before its whole file is authenticated.
 //!
 //! Errors are sentences for the user.
@@ -16,18 +18,22 @@
 mod blob;
 mod keys;
 mod order;
+mod pairs;
 mod report;
 mod revisions;
 #[cfg(test)]
 mod tests;
 
 pub use blob::{blob_name, blob_path, digest_of, has_digest};
-pub use keys::{Signer, backup_passphrase, new_site_key};
+pub use keys::{Signer, backup_passphrase, backup_passphrases, new_site_key};
 pub use order::{ORDER_BYTES_MAX, open_order, resembles_order};
-pub use report::{DIAGNOSIS_BYTES_MAX, REPORT_BYTES_MAX, open_report, seal_report};
+pub use pairs::new_key_pair;
+pub use report::{
+    DIAGNOSIS_BYTES_MAX, REPORT_BYTES_MAX, open_report, seal_own_report, seal_report,
+};
 pub use revisions::{
-    Files, Newest, REVISION_BYTES_MAX, ROSTER_DIR, Revisions, SharedKey, cards_path, open_cards,
-    seal_cards,
+    Files, Newest, REVISION_BYTES_MAX, ROSTER_DIR, Revisions, SharedKey, cards_path, key_id,
+    open_cards, seal_cards,
 };
 
 use skep_control::model::site::Enrolment;

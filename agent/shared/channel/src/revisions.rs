@@ -72,10 +72,12 @@ fn revision_path(revision: u64) -> String {
 
 /// The path depends on the site's key, because two colleagues may add one name at the same time.
 pub fn cards_path(site: &str, key: &str) -> String {
-    format!(
-        "cards/{site}.{:.8}",
-        blake3::hash(key.as_bytes()).to_hex().as_str()
-    )
+    format!("cards/{site}.{}", key_id(key))
+}
+
+/// Tells two sites of the same name apart by their keys, and reveals nothing of those.
+pub fn key_id(key: &str) -> String {
+    format!("{:.8}", blake3::hash(key.as_bytes()).to_hex().as_str())
 }
 
 fn seal(start: &[u8], key: &str, path: &str, value: &impl Serialize) -> Result<Vec<u8>, String> {

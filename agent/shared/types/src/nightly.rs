@@ -21,6 +21,8 @@ pub const OUTLINE_PATH: &str = "/skep/v1/swarm/backup/outline";
 pub const NIGHT_COMMAND: &str = "__night";
 /// A site's leader gives its owner's commands the site's own destination in this variable.
 pub const SITE_DESTINATION_VARIABLE: &str = "SKEP_SITE_BACKUP";
+/// This one has the passphrases of its backups from before each rekey, with spaces between them.
+pub const SITE_PASSPHRASES_VARIABLE: &str = "SKEP_SITE_EARLIER_PASSPHRASES";
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all_fields = "PascalCase")]

@@ -20,6 +20,8 @@ pub const REPORT_PATH: &str = "/skep/v1/site/report";
 pub struct SiteStatus {
     /// Empty if the swarm is no site.
     pub name: String,
+    /// Of the site's public key. Empty if it has none.
+    pub fingerprint: String,
     /// A file that the order needs, and that the leader lacks.
     pub missing: Option<Blob>,
     /// A job is under way, and has no verdict yet.

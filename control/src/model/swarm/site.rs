@@ -19,7 +19,7 @@ pub struct Enrolment {
     /// The version of the format.
     pub skep_site: u32,
     pub name: String,
-    /// Seals the site's orders and reports. Only the site and its owner have it.
+    /// Seals the site's orders and reports, until a rekey. The site and all its owners have it.
     pub key: String,
     /// The minisign public key that names the key which signs orders.
     pub recovery_key: String,
@@ -27,6 +27,16 @@ pub struct Enrolment {
     pub poll_seconds: u64,
     /// Keeps a new card from taking an order that was outdated when the card was made.
     pub serial_min: u64,
+}
+
+/// The X25519 keys that a site has made for itself, in base64. Both are empty until then.
+///
+/// They have a record of their own, which no backup has, and which an older leader does not rewrite.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct KeyPair {
+    pub private: String,
+    pub public: String,
 }
 
 /// How a site reaches its channel.
@@ -65,6 +75,20 @@ pub struct Order {
     /// it makes none.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub backup: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub seal: Option<Seal>,
+}
+
+/// What an order has if only one [`KeyPair`] opens it.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Seal {
+    /// The public half of that pair.
+    pub site_key: String,
+    /// The public key to which the site seals its reports. It comes from the order's file.
+    pub owner_key: String,
+    /// One for each rekey, oldest first. The site's new backups get the last.
+    pub backup_passphrases: Vec<String>,
 }
 
 /// Returns whether `serial` belongs among the [`Order::earlier_serials`], and is not there.
@@ -284,6 +308,8 @@ pub enum SiteRequest {
     /// Succeeds only once for each ID of a command.
     BeginCommand(u64),
     EndCommand(CommandResult),
+    /// Changes nothing if the site has keys already.
+    Keys(KeyPair),
 }
 
 impl std::fmt::Debug for SiteRequest {
@@ -324,6 +350,13 @@ pub struct Report {
     pub has_data: bool,
     /// The leader has found the report of another swarm in place of its own.
     pub has_twin: bool,
+    /// The public half of the site's [`KeyPair`]. Empty before 0.5.0.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub public_key: String,
+    /// The generation of the owner's key with which the writer has proven that it holds that pair,
+    /// or 0. Only the reader of the file sets this.
+    #[serde(skip_serializing_if = "is_default")]
+    pub proven_in: u64,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub commands: Vec<CommandResult>,
 }

@@ -27,6 +27,16 @@ fn follows_and_upgrades(channel: &Channel, released: &Path) {
     board.use_binary(released);
     board.start_agent();
     channel.wait_for("berlin", &["running"]);
+    let rekeyed = channel.sites("rekey", "shops/recovery.key");
+    assert!(
+        rekeyed.exits(0).err.contains("exposed: site berlin"),
+        "{rekeyed}"
+    );
+    channel.wait_for("berlin", &["exposed", "sites upgrade"]);
+    // The released client would drop the pins.
+    channel
+        .sh(&format!("{} sites step shops", released.display()))
+        .fails_with("use a newer skep");
 
     let archive = release(&board, "current", &marked("current"));
     channel.publish("upgrade", &format!("{archive} --monitor 2s"));
@@ -37,4 +47,8 @@ fn follows_and_upgrades(channel: &Channel, released: &Path) {
     assert!(runs(board.agent_pid(), "current"));
     channel.publish("set", "berlin CITY=Ulm");
     assert_serves(&board, "1 Ulm");
+
+    let fingerprint = board.skep(&["sites", "fingerprint"]);
+    channel.publish("set", &format!("berlin --accept-key {}", fingerprint.ok()));
+    channel.wait_for("berlin", &["running"]);
 }

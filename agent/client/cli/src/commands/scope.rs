@@ -48,11 +48,12 @@ const WITHOUT_REMEMBERED: [&str; 7] = [
     "use",
 ];
 /// The commands about a swarm that no Docker daemon can serve, and the groups of only such commands.
-const OWN_COMMANDS: [&str; 12] = [
+const OWN_COMMANDS: [&str; 13] = [
     "backup create",
     "backup restore",
     "backup schedule",
     "down",
+    "sites fingerprint",
     "sites join",
     "sites leave",
     "stack history",
@@ -89,9 +90,9 @@ fn is_among(command: &Command, names: &[&str]) -> bool {
 }
 
 pub(crate) fn host_sources(command: &Command) -> HostSources {
-    // All but two of the `sites` commands work on a directory alone.
+    // All but three of the `sites` commands work on a directory alone.
     let is_about_directory = command.names[0].starts_with("sites ")
-        && !is_among(command, &["sites join", "sites leave"]);
+        && !is_among(command, &["sites fingerprint", "sites join", "sites leave"]);
     let (group, _) = command.names[0].split_once(' ').unwrap_or_default();
     let dockers = if is_about_directory || is_among(command, &WITHOUT_DAEMON) {
         DockerSettings::Ignored

@@ -15,7 +15,8 @@ use skep_console::time::Timestamp;
 use skep_console::units::human_size;
 use skep_console::{files, table};
 use skep_control::model::nightly::{is_url, without_credentials};
-use skep_types::nightly::SITE_DESTINATION_VARIABLE;
+use skep_types::nightly::{SITE_DESTINATION_VARIABLE, SITE_PASSPHRASES_VARIABLE};
+use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
@@ -83,10 +84,36 @@ impl Destination {
         }))
     }
 
-    /// With `lists_all`, it first shows the destination's other backups too.
-    pub(crate) fn choose(self, passphrase: &Passphrase, lists_all: bool) -> CliResult<Stored> {
+    /// Also opens a site's series from before a rekey, and returns the passphrases of those by their numbers.
+    fn read(&self, passphrase: &Passphrase) -> io::Result<(Found, BTreeMap<usize, Passphrase>)> {
+        let mut found = Found::read(self.files.clone(), passphrase)?;
+        let mut earlier = BTreeMap::new();
+        let of_site = std::env::var(SITE_PASSPHRASES_VARIABLE).unwrap_or_default();
+        for text in of_site.split_whitespace().rev() {
+            if found.closed.is_empty() {
+                break;
+            }
+            let passphrase = || Passphrase::new(text.as_bytes());
+            for series in Found::read(self.files.clone(), &passphrase())?.series {
+                found.closed.retain(|number| *number != series.number());
+                earlier.insert(series.number(), passphrase());
+                found.series.push(series);
+            }
+        }
+        found.series.sort_by_key(Series::number);
+        Ok((found, earlier))
+    }
+
+    /// Returns a backup and its passphrase. With `lists_all`, it first shows the destination's other
+    /// backups too.
+    pub(crate) fn choose(
+        self,
+        passphrase: Passphrase,
+        lists_all: bool,
+    ) -> CliResult<(Stored, Passphrase)> {
         let location = &self.location;
-        let Found { series, closed, .. } = Found::read(self.files, passphrase)
+        let (Found { series, closed, .. }, mut earlier) = self
+            .read(&passphrase)
             .map_err(|error| format!("cannot read the backups at {location}: {error}"))?;
         match (series.is_empty(), closed.is_empty()) {
             (true, true) => return Err(format!("{location} has no backups").into()),
@@ -116,7 +143,17 @@ impl Destination {
                 .ok_or_else(|| format!("has no backup {name}")),
             None => {
                 let indexes: Vec<_> = series.iter().map(Series::index).collect();
-                choice::newest(&indexes).map(|(position, version)| (&series[position], version))
+                choice::newest(&indexes).and_then(|(position, version)| {
+                    // Whoever has left knows the earlier passphrase, and may have written that backup.
+                    if earlier.contains_key(&series[position].number()) {
+                        Err(
+                            "has its newest backup under a passphrase from before a rekey"
+                                .to_owned(),
+                        )
+                    } else {
+                        Ok((&series[position], version))
+                    }
+                })
             }
         };
         let (own, version) = chosen.map_err(|reason| {
@@ -142,11 +179,12 @@ impl Destination {
                 time_of(last)
             ));
         }
-        Ok(Stored {
+        let stored = Stored {
             title,
             series: own.clone(),
             version: version.clone(),
-        })
+        };
+        Ok((stored, earlier.remove(&own.number()).unwrap_or(passphrase)))
     }
 }
 

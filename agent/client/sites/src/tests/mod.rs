@@ -1,6 +1,7 @@
 //! Tests of whole operations, on temporary directories and a server in memory.
 
 mod colleagues;
+mod leavers;
 mod members;
 mod owner;
 mod probe;

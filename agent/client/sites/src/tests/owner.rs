@@ -12,7 +12,9 @@ use crate::waves::{RolloutOptions, RolloutStatus, Waves};
 use skep_client::Client;
 use skep_client::host::Host;
 use skep_console::exit::CliResult;
-use skep_control::model::site::{DeployedRelease, Enrolment, JobState, JobStatus, Order, Report};
+use skep_control::model::site::{
+    DeployedRelease, Enrolment, JobState, JobStatus, KeyPair, Order, Report,
+};
 use skep_control::sites::{Roster, Settings};
 use skep_images::bundle::{BundleOptions, ProjectImages};
 use std::cell::{Cell, RefCell};
@@ -231,7 +233,7 @@ impl Owner {
     /// Opens the site's order in `public`, as its card would.
     pub(super) fn order(&self, site: &str) -> Order {
         let file = &self.public("orders")[&skep_channel::order_path(site)];
-        skep_channel::open_order(file, &self.enrolment(site)).unwrap()
+        skep_channel::open_order(file, &self.enrolment(site), &KeyPair::default()).unwrap()
     }
 
     /// Returns the name of the release in that order.

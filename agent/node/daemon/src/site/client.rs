@@ -5,7 +5,7 @@ use skep_base::clock::with_timeout;
 use skep_base::mutex::lock;
 use skep_base::threads::unblock;
 use skep_control::model::site::Site;
-use skep_types::nightly::SITE_DESTINATION_VARIABLE;
+use skep_types::nightly::{SITE_DESTINATION_VARIABLE, SITE_PASSPHRASES_VARIABLE};
 use std::io::{self, PipeReader, Read as _, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitStatus, Stdio};
@@ -32,7 +32,7 @@ fn read_end(mut reader: PipeReader, end: &Mutex<Vec<u8>>, bytes_max: usize) {
     }
 }
 
-/// Gives a command the destination and the passphrase of the site's nightly backups. They must not
+/// Gives a command the destination and the passphrases of the site's nightly backups. They must not
 /// be among its arguments, which every user of the board can read.
 async fn offer_backups(leadership: &SiteLeadership, command: &mut Command) -> io::Result<()> {
     let site = leadership
@@ -41,9 +41,10 @@ async fn offer_backups(leadership: &SiteLeadership, command: &mut Command) -> io
     let Some(site) = site.await.filter(|site| !site.order.backup.is_empty()) else {
         return Ok(());
     };
-    let passphrase = skep_channel::backup_passphrase(&site.enrolment.key);
+    let mut passphrases = skep_channel::backup_passphrases(&site).map_err(io::Error::other)?;
     let (input, mut writer) = io::pipe()?;
-    writeln!(writer, "{}", passphrase.map_err(io::Error::other)?)?;
+    writeln!(writer, "{}", passphrases.pop().unwrap_or_default())?;
+    command.env(SITE_PASSPHRASES_VARIABLE, passphrases.join(" "));
     command.env(SITE_DESTINATION_VARIABLE, site.backup_destination());
     command.stdin(input);
     Ok(())

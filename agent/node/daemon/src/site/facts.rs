@@ -7,7 +7,7 @@ use skep_base::mutex::lock;
 use skep_base::threads::unblock;
 use skep_control::engine::View;
 use skep_control::model::os::OsUpdate;
-use skep_control::model::site::{Board, Report, Site};
+use skep_control::model::site::{Board, KeyPair, Report, Site};
 use skep_control::sites::Facts;
 use skep_control::stack;
 use skep_images::release::OWN_ARCHITECTURE;
@@ -26,6 +26,7 @@ pub(super) struct Extras {
 /// The site and its swarm at one instant.
 pub(super) struct Snapshot {
     pub(super) site: Site,
+    pub(super) pair: KeyPair,
     /// Of the site's record.
     pub(super) version: u64,
     pub(super) term: u64,
@@ -76,6 +77,7 @@ impl Snapshot {
         Some(Self {
             version: record_version(view),
             term: view.log_position().term,
+            pair: state.record("").unwrap_or_default(),
             site,
             facts,
         })
@@ -111,7 +113,7 @@ impl Snapshot {
         if extras.diagnosis {
             report.diagnosis = Some(diagnosis::run(leadership, self).await);
         }
-        skep_channel::seal_report(&self.site.enrolment, report).map_err(Error::internal)
+        skep_channel::seal_own_report(&self.site, &self.pair, report).map_err(Error::internal)
     }
 }
 

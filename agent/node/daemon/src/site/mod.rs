@@ -37,7 +37,7 @@ use blobs::Blobs;
 use facts::Snapshot;
 use server::Link;
 use skep_base::clock::monotonic;
-use skep_base::error::Result;
+use skep_base::error::{Error, Result};
 use skep_base::mutex::lock;
 use skep_base::threads::{spawn, unblock};
 use skep_control::engine::{Operation, View};
@@ -173,9 +173,19 @@ async fn run(leadership: Arc<SiteLeadership>) {
 /// Returns when this node does not lead a site.
 async fn lead(leadership: &Arc<SiteLeadership>) {
     let mut link = Link::default();
+    let mut may_make_keys = true;
     while let Some(snapshot) = Snapshot::take(leadership).await {
         let Snapshot { site, facts, .. } = &snapshot;
+        let has_keys = !snapshot.pair.private.is_empty();
+        if !has_keys && std::mem::take(&mut may_make_keys) {
+            if let Err(error) = make_keys(leadership).await {
+                log::warn!("this site's own key is not stored: {error}");
+            }
+            continue;
+        }
         let action = leadership.with_poller(&snapshot, |poller| poller.next(site, facts));
+        // A site whose card is full must go on polling, so it tries only once for each poll.
+        may_make_keys |= has_keys || action == Action::Poll;
         match action {
             Action::Store(progress) => store(leadership, &snapshot, *progress).await,
             Action::Poll => link.poll(leadership, &snapshot).await,
@@ -213,6 +223,12 @@ async fn lead(leadership: &Arc<SiteLeadership>) {
     let mut memory = lock(&leadership.memory);
     memory.upload_failure.clear();
     memory.poller.resign();
+}
+
+async fn make_keys(leadership: &SiteLeadership) -> Result<()> {
+    let request = SiteRequest::Keys(skep_channel::new_key_pair().map_err(Error::internal)?);
+    let operation = Operation::Site(Box::new(request));
+    leadership.engine.request(operation).await.map(drop)
 }
 
 async fn wait(leadership: &SiteLeadership, version: u64, until: Millis) {

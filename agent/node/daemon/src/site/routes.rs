@@ -5,7 +5,7 @@ use super::facts::{Extras, Snapshot};
 use skep_base::error::{Error, Result};
 use skep_base::threads::unblock;
 use skep_control::model::site::{JobState, SiteRequest};
-use skep_control::sites::{DownloadError, Kind, SiteState};
+use skep_control::sites::{DownloadError, Kind, SiteState, fingerprint};
 use skep_types::site::SiteStatus;
 use smol::lock::Mutex;
 use std::io::Read;
@@ -31,6 +31,9 @@ impl SiteLeadership {
                 is_busy: poller.is_busy(site, facts),
                 ..SiteStatus::default()
             };
+            if !snapshot.pair.public.is_empty() {
+                status.fingerprint = fingerprint(&snapshot.pair.public);
+            }
             for kind in Kind::ALL {
                 let Some(job) = site.job(kind) else { continue };
                 let own = poller.status(kind, site, facts);
@@ -47,8 +50,9 @@ impl SiteLeadership {
     }
 
     pub(crate) async fn take_order(&self, file: Vec<u8>) -> Result<()> {
-        let site = of_site(self).await?.site;
-        let order = skep_channel::open_order(&file, &site.enrolment).map_err(Error::invalid)?;
+        let Snapshot { site, pair, .. } = of_site(self).await?;
+        let order =
+            skep_channel::open_order(&file, &site.enrolment, &pair).map_err(Error::invalid)?;
         super::change(
             self,
             &site,

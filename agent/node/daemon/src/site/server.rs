@@ -170,7 +170,7 @@ impl Link {
             Err(FileError::Unavailable(reason)) => return Answer::Diverted(reason),
             Err(error) => return Answer::Refused(error.into_message()),
         };
-        let order = match open_order(&file.bytes, &site.enrolment) {
+        let order = match open_order(&file.bytes, &site.enrolment, &snapshot.pair) {
             Ok(order) => order,
             Err(reason) if resembles_order(&file.bytes) => return Answer::Refused(reason),
             Err(reason) => return Answer::Diverted(reason),
@@ -267,8 +267,11 @@ impl Link {
         let found =
             file.and_then(|file| open_report(&file.bytes, &enrolment.name, &enrolment.key).ok());
         let mut memory = lock(&leadership.memory);
-        if found.is_some_and(|report| !["", &snapshot.facts.swarm].contains(&report.swarm.as_str()))
-        {
+        let is_other = |found: &str, own: &str| !found.is_empty() && found != own;
+        if found.is_some_and(|report| {
+            is_other(&report.swarm, &snapshot.facts.swarm)
+                || is_other(&report.public_key, &snapshot.pair.public)
+        }) {
             memory.twin_reports = TWIN_CHECK_REPORTS;
         } else {
             memory.twin_reports = memory.twin_reports.saturating_sub(1);

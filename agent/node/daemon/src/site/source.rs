@@ -6,7 +6,7 @@ use crate::engine_handle::EngineHandle;
 use serde::{Deserialize, Serialize};
 use skep_base::threads::unblock;
 use skep_channel::{ORDER_BYTES_MAX, open_order, order_path};
-use skep_control::model::site::Site;
+use skep_control::model::site::{KeyPair, Site};
 use skep_http::FileError;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,17 +33,18 @@ impl OrderSource {
     pub(crate) async fn check(self, engine: &EngineHandle) -> Result<(), String> {
         let site = engine.view(|view| view.state().record::<Site>("")).await;
         let site = site.ok_or("this node does not have the site's record")?;
+        let pair = engine.view(|view| view.state().record::<KeyPair>("")).await;
         match self {
             Self::Stick => Ok(()),
-            Self::Server => unblock(move || download_order(&site)).await,
+            Self::Server => unblock(move || download_order(&site, &pair.unwrap_or_default())).await,
         }
     }
 }
 
-fn download_order(site: &Site) -> Result<(), String> {
+fn download_order(site: &Site, pair: &KeyPair) -> Result<(), String> {
     let server = client_for(&site.route)?;
     let file = server.get(&order_path(&site.enrolment.name), "", ORDER_BYTES_MAX);
     let file = file.map_err(FileError::into_message)?;
     let bytes = file.map(|file| file.bytes).unwrap_or_default();
-    open_order(&bytes, &site.enrolment).map(drop)
+    open_order(&bytes, &site.enrolment, pair).map(drop)
 }

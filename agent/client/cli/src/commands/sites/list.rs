@@ -12,10 +12,10 @@ use skep_control::format::json::Value;
 use skep_control::model::clean_name;
 use skep_control::model::health::Severity;
 use skep_control::model::site::JobState;
-use skep_control::sites::{Kind, command_line};
+use skep_control::sites::{Kind, Protection, command_line};
 use skep_sites::filter::Filter;
 use skep_sites::requests;
-use skep_sites::survey::{Site, Survey, warn_of_former_url};
+use skep_sites::survey::{Site, Survey, warn_of_exposure, warn_of_former_url};
 use std::collections::BTreeSet;
 
 /// The most characters of a message in the table. `sites ls DIR SITE` has all of it.
@@ -77,6 +77,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
             exit::warn(&rollout);
         }
         warn_of_former_url(survey.roster());
+        warn_of_exposure(survey.roster(), dir(inv));
     }
     survey.check_complete()?;
     if has_trouble || is_halted {
@@ -191,6 +192,10 @@ fn in_full(site: &Site<'_>, survey: &Survey<'_>) -> String {
             format!("every {} s", survey.roster().poll_seconds(site.member)),
         ),
     ];
+    if site.member.pin.protection != Protection::Enrolment {
+        let fingerprint = site.member.pin.fingerprint();
+        fields.extend(fingerprint.map(|text| ("Fingerprint", text)));
+    }
     let windows = settings
         .window
         .iter()

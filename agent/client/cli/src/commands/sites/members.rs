@@ -1,9 +1,9 @@
-//! `sites init`, `add`, `rm`, `pull`, `join`, `leave` and `rekey`.
+//! `sites init`, `add`, `rm`, `pull`, `join`, `leave`, `fingerprint` and `rekey`.
 
 use super::{dir, settings};
 use crate::args::command::Invocation;
 use skep_console::exit::{self, CliResult};
-use skep_control::sites::command_line;
+use skep_control::sites::{Rekeying, command_line};
 use skep_project::keys::read_secret_key;
 use skep_sites::members::{self, NamedSites};
 use skep_sites::{cards, channel, removal, some_sites};
@@ -97,6 +97,10 @@ pub(super) fn leave(inv: &Invocation) -> CliResult {
     ))
 }
 
+pub(super) fn fingerprint(inv: &Invocation) -> CliResult {
+    exit::print_line(&members::fingerprint(&inv.client)?)
+}
+
 pub(super) fn rekey(inv: &Invocation) -> CliResult {
     let rekeyed = channel::rekey(dir(inv), &read_secret_key(&inv.operands[1])?)?;
     for (site, commands) in &rekeyed.withdrawn {
@@ -105,7 +109,31 @@ pub(super) fn rekey(inv: &Invocation) -> CliResult {
             exit::print_line(&format!("Withdrawn from site {site}: skep {words}"))?;
         }
     }
-    exit::print_line("A site refuses the old key once it has an order of the new one.")?;
+    let dir = dir(inv).display();
+    exit::print_line(&format!(
+        "A site refuses the old key once it has an order of the new one: \"skep sites ls {dir}\" shows which still wait."
+    ))?;
+    let sites = rekeyed.sites.iter();
+    let sealed = sites.filter(|(_, rekeying)| **rekeying != Rekeying::Exposed);
+    let sealed: Vec<_> = sealed.map(|(name, _)| name).collect();
+    if !sealed.is_empty() {
+        exit::print_line(&format!(
+            "Only their present cards can read the new orders of {}. Any other card needs \"sites set --accept-key\".",
+            some_sites(&sealed)
+        ))?;
+    }
+    for (name, rekeying) in &rekeyed.sites {
+        if let Rekeying::SealedToLaterCard(fingerprint) = rekeying {
+            exit::warn(&format!(
+                "WARNING: the present card of site {name} is not its first. Unless you know who has replaced \
+                 it, check that \"skep sites fingerprint\" prints {fingerprint} there."
+            ));
+        }
+    }
+    exit::print_line(
+        "The old admin.access and CA of each site still work on its LAN, and the secrets are the same: \
+         see \"When a colleague leaves\" in docs/guides/sites.md.",
+    )?;
     if let Some(key) = &rekeyed.shared_key {
         exit::print_line(&format!(
             "Give the new {} to your colleagues and CI. The old one has the password of --upload, so change that too.",

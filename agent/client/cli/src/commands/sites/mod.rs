@@ -58,6 +58,7 @@ pub(super) const COMMANDS: &[Command] = &[
 . all bool Change the defaults, which hold wherever a site has no setting of its own
 . unset list Remove the value, secret or label with this name
 . url string With --all: move the channel. Each site tries the new URL before it keeps it
+. accept-key string After a rekey: seal the site's orders to the card with this fingerprint, or unseal them with none
 . accept-new-card bool End the state replaced: the site goes on with the data that it has now",
             CHANNEL_FLAGS,
             WAVE_FLAGS,
@@ -93,9 +94,17 @@ pub(super) const COMMANDS: &[Command] = &[
         members::leave,
     ),
     Command::new(
+        &["sites fingerprint"],
+        "",
+        "Print the fingerprint of the site that this client reaches, for \"sites set --accept-key\"",
+        Arity::Exactly(0),
+        &[],
+        members::fingerprint,
+    ),
+    Command::new(
         &["sites rekey"],
         "DIR RECOVERY_KEY",
-        "Replace the key that signs the orders",
+        "Shut out whoever has the present keys: sign the orders with a new one, and seal them to each site's own",
         Arity::Exactly(2),
         &[],
         members::rekey,

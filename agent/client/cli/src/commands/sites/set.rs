@@ -11,13 +11,14 @@ use skep_sites::waves::RolloutOptions;
 /// The flags that apply to the channel as a whole.
 const CHANNEL_FLAGS: [&str; 3] = ["url", "upload", "webhook"];
 /// The other flags that have an effect without a setting.
-const ACTION_FLAGS: [&str; 4] = ["unset", "accept-new-card", "force", "now"];
+const ACTION_FLAGS: [&str; 5] = ["unset", "accept-key", "accept-new-card", "force", "now"];
 
 pub(super) fn run(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let options = SetOptions {
         unset: flags.list("unset"),
         accepts_new_card: flags.bool("accept-new-card"),
+        accepted_key: flags.get("accept-key"),
         channel: settings::channel_options(flags),
         rollout: RolloutOptions {
             is_forced: flags.bool("force"),
