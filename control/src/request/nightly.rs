@@ -27,9 +27,17 @@ pub(super) fn evaluate(context: &Context<'_>, request: NightlyRequest) -> Outcom
 pub(super) fn follow_order(
     context: &Context<'_>,
     destination: &str,
+    has_new_passphrase: bool,
 ) -> Result<Option<Change>, ApiError> {
     let state = context.state;
-    let record = ordered(state.record(""), destination, Moment::of(context));
+    // A night that has begun would put this order into a backup that a former colleague can open.
+    // A new record calls that night off, and starts another.
+    let is_outdated =
+        |record: &NightlyBackup| has_new_passphrase && is_ordered(record) && !record.is_waiting;
+    let stored = state
+        .record::<NightlyBackup>("")
+        .filter(|record| !is_outdated(record));
+    let record = ordered(stored, destination, Moment::of(context));
     store(state, record)
 }
 

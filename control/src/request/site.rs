@@ -21,9 +21,16 @@ pub(super) fn evaluate(context: &Context<'_>, request: SiteRequest) -> Outcome<A
         (SiteRequest::Enrol(_) | SiteRequest::Leave, _) => state.remove_record::<KeyPair>(""),
         _ => None,
     };
+    let passphrase_of = |site: &Site| site.order.seal.as_ref()?.backup_passphrases.last().cloned();
+    let earlier_passphrase = stored.as_ref().and_then(passphrase_of);
     let site = Site::after(stored, request)?;
+    let has_new_passphrase = site.as_ref().and_then(passphrase_of) != earlier_passphrase;
     let destination = site.as_ref().map(Site::backup_destination);
-    let schedule = super::nightly::follow_order(context, &destination.unwrap_or_default())?;
+    let schedule = super::nightly::follow_order(
+        context,
+        &destination.unwrap_or_default(),
+        has_new_passphrase,
+    )?;
     let change = match site {
         Some(site) => state.put_record("", &site)?,
         None => state.remove_record::<Site>(""),

@@ -49,7 +49,7 @@ pub struct Pin {
     claims: Vec<Claim>,
 }
 
-/// Another key than the pinned one, with which somebody has reported as a sealed site.
+/// A key with which somebody has reported as the site after a rekey, and which the owner may accept.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct Claim {
@@ -110,6 +110,22 @@ impl Pin {
         }
     }
 
+    pub(super) fn note_claim(&mut self, report: &Report, written_by: i64) {
+        let mut claims = self.claims.iter_mut();
+        if let Some(known) = claims.find(|claim| claim.key == report.public_key) {
+            known.at = known.at.max(written_by);
+            return;
+        }
+        if self.claims.len() >= CLAIMS_MAX {
+            self.claims.remove(0);
+        }
+        self.claims.push(Claim {
+            key: report.public_key.clone(),
+            at: written_by,
+            is_alerted: false,
+        });
+    }
+
     pub(super) fn seal(&self) -> Option<Seal> {
         self.is_sealed().then(|| Seal {
             site_key: self.key.clone(),
@@ -141,20 +157,7 @@ impl Member {
             }
             return;
         }
-        let claims = &mut self.pin.claims;
-        if let Some(known) = claims
-            .iter_mut()
-            .find(|claim| claim.key == report.public_key)
-        {
-            known.at = known.at.max(written_by);
-            return;
-        }
-        claims.push(Claim {
-            key: report.public_key.clone(),
-            at: written_by,
-            is_alerted: false,
-        });
-        claims.drain(..claims.len().saturating_sub(CLAIMS_MAX));
+        self.pin.note_claim(report, written_by);
     }
 
     /// Seals the site's orders to the key that has this fingerprint. With `none`, it unseals them.
@@ -242,7 +245,7 @@ impl Roster {
                 .is_some_and(|heard| heard.at > claim.at);
         let is_quiet =
             self.url.is_empty() || self.has_missed_polls(member, TWIN_POLLS, claim.at, now);
-        !(has_later_report && is_quiet)
+        member.pin.is_sealed() && !(has_later_report && is_quiet)
     }
 
     /// Returns the name of each site with a claim that no alert has named, and words about that.

@@ -97,8 +97,32 @@ fn after_a_rekey_only_the_owner_changes_the_pin() {
         ("old, rekey, a, rekey", "exposed - 0"),
         ("old, rekey, a, accept b", "refused"),
         ("old, rekey, a, accept a, a!", "idle a 0"),
+        (
+            "old, rekey, b 9000000000000000, a 1, accept a, a!",
+            "idle a 0",
+        ),
         ("old, rekey, b, accept b, b!, a", "claimed b 1"),
     ] {
         assert_eq!(play(steps), expected, "{steps}");
     }
+}
+
+#[test]
+fn a_pin_outlasts_the_revision_of_an_older_client() {
+    let mut roster = Roster::default();
+    roster.add("berlin", String::new(), Settings::default());
+    let report = Report {
+        public_key: "a".to_owned(),
+        ..Report::default()
+    };
+    roster.sites.get_mut("berlin").unwrap().hear(report, 1);
+    let mut rewritten = roster.clone();
+    rewritten.sharing.get_or_insert_default().advance(1);
+    rewritten.sites.get_mut("berlin").unwrap().pin = Pin::default();
+    roster.catch_up(rewritten).unwrap();
+    assert_eq!(roster.revision(), 1);
+    assert_eq!(
+        roster.sites["berlin"].pin.fingerprint(),
+        Some(fingerprint("a"))
+    );
 }

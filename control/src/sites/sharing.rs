@@ -108,6 +108,10 @@ impl Roster {
         // A revision is stored only for a decision, so this copy may have newer reports.
         for (name, member) in &mut newest.sites {
             let known = self.sites.remove(name).filter(|own| own.key == member.key);
+            // An older client drops the pin, and a rekey would then take any key that is reported.
+            if let Some(own) = known.as_ref().filter(|_| member.pin.is_unused()) {
+                member.pin.clone_from(&own.pin);
+            }
             let stored = member.heard.as_ref().map(|heard| &heard.report);
             if let Some(heard) = known.and_then(|own| own.heard)
                 && stored.is_none_or(|stored| !stored.is_of_other_swarm(&heard.report))

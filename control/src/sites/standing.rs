@@ -185,6 +185,10 @@ impl Member {
         if !self.pin.believes(&report) {
             return self.hear_claim(&report, written_by);
         }
+        // A forgery may outrank an exposed site's own reports, and the owner must still find its key.
+        if self.pin.protection == Protection::Exposed {
+            self.pin.note_claim(&report, written_by);
+        }
         let is_news = self.is_news(&report);
         let last = self.heard.as_ref();
         // An older client stores a report without its key, so the same report teaches that again.

@@ -129,10 +129,8 @@ fn a_leaver_opens_no_later_backup_and_the_owner_restores_from_both() {
     channel.sites("set", &format!("--all --backup {url}")).ok();
     await_backup(&board, "1.1");
     channel.sh("cp shops/backup-passphrases/berlin copied").ok();
-    channel.sites("rekey", "shops/recovery.key").ok();
-    channel.wait_for("berlin", &["running"]);
     in_task(&board, "echo after >/data/sales");
-    board.skep(&["backup", "schedule", "--now"]).ok();
+    channel.sites("rekey", "shops/recovery.key").ok();
     await_backup(&board, "2.1");
     let verify = |name: &str, file: &str| {
         channel.sh(&format!(

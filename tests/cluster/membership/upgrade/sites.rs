@@ -19,6 +19,47 @@ fn a_shared_site_of_0_4_0_takes_a_release_and_the_current_binary() {
     follows_and_upgrades(&Channel::start_shared(), &skep_released_0_4());
 }
 
+#[test]
+#[ignore = "needs the binary of 0.4.0: tests/run upgrade"]
+fn a_client_and_a_board_of_0_4_0_work_until_a_rekey() {
+    let released = skep_released_0_4();
+    let channel = Channel::start_shared();
+    channel.web_bundle(1);
+    channel.sites("add", "berlin").ok();
+    channel.sites("release", "shop.1.skep").ok();
+    let mut board = channel.boot("berlin");
+    let current = board.binary().to_owned();
+    channel.step_until("rolled out");
+    let set_as_colleague = |city: &str| {
+        channel.sh(&format!(
+            "mkdir -p old; cp shops/sites.key old; {} sites set old berlin CITY={city}",
+            released.display()
+        ))
+    };
+    board.upgrade(&released);
+    set_as_colleague("Ulm").ok();
+    assert_serves(&board, "1 Ulm");
+    board.upgrade(&current);
+    set_as_colleague("Bonn").ok();
+    assert_serves(&board, "1 Bonn");
+    channel.wait_for("berlin", &["running"]);
+
+    let rekeyed = channel.sites("rekey", "shops/recovery.key");
+    assert!(
+        rekeyed.ok().contains("new orders of site berlin"),
+        "{rekeyed}"
+    );
+    set_as_colleague("Kiel").fails_with("of a newer skep");
+    channel.wait_for("berlin", &["running"]);
+    board.upgrade(&released);
+    channel.wait_for("berlin", &["claimed", "fingerprint none"]);
+    channel
+        .sites("set", "berlin --accept-key none CITY=Jena")
+        .ok();
+    assert_serves(&board, "1 Jena");
+    channel.wait_for("berlin", &["exposed"]);
+}
+
 fn follows_and_upgrades(channel: &Channel, released: &Path) {
     channel.web_bundle(1);
     channel.sites("add", "berlin").ok();
