@@ -61,7 +61,6 @@ fn a_leavers_board_gets_no_new_secret_and_the_owners_gets_it_once_accepted() {
         .ok();
     board.power_off();
     let rekeyed = channel.sites("rekey", "shops/recovery.key");
-    println!("{rekeyed}");
     assert!(
         rekeyed.ok().contains("new orders of site berlin"),
         "{rekeyed}"
@@ -82,7 +81,7 @@ fn a_leavers_board_gets_no_new_secret_and_the_owners_gets_it_once_accepted() {
         .ok();
     leaver.start_agent();
     channel.wait_for("berlin", &["claimed", &fingerprint(&leaver)]);
-    println!("{}", channel.sites("ls", "").exits(1).out);
+    channel.sites("ls", "").exits(1);
     assert!(leaver.info("{{.Warnings}}").contains("another card"));
     assert_eq!(leaver.skep(&["service", "ls", "-q"]).ok(), "");
     assert!(!dir_contains(&leaver.data_dir(), "the-new-secret"));
@@ -104,12 +103,29 @@ fn a_leavers_board_gets_no_new_secret_and_the_owners_gets_it_once_accepted() {
         let shown = channel.run_at("berlin", command);
         assert!(!shown.contains("has failed"), "{shown}");
     }
-    println!("{}", channel.sites("ls", "berlin").out);
     assert!(!has_key() && authority() != old_authority);
 
+    let file = board.dir().join("owner.access").display().to_string();
+    channel.run_at(
+        "berlin",
+        &format!("access create owner --role admin -o {file}"),
+    );
+    let shown = channel.run_at(
+        "berlin",
+        &format!("run --rm -v {file}:/key:ro busybox cat /key"),
+    );
+    assert!(has_key() && shown.contains("PRIVATE KEY"), "{shown}");
+
+    // The new card starts at the owner's desk.
     drop(board);
-    let board = channel.boot("berlin");
+    let mut board = channel.flash(&channel.internet, "berlin", "founder");
+    board.start_agent();
     let own = fingerprint(&board);
+    let asked = channel.sh(
+        "skep access import --name berlin shops/sites/berlin/admin.access >&2
+         skep -H skep://berlin sites fingerprint",
+    );
+    assert_eq!(asked.ok(), own);
     channel.wait_for("berlin", &["claimed", &own]);
     channel
         .sites("set", "berlin --accept-new-card")

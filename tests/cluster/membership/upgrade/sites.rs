@@ -29,7 +29,7 @@ fn a_client_and_a_board_of_0_4_0_work_until_a_rekey() {
     channel.sites("release", "shop.1.skep").ok();
     let mut board = channel.boot("berlin");
     let current = board.binary().to_owned();
-    channel.step_until("rolled out");
+    channel.wait_for("berlin", &["running"]);
     let set_as_colleague = |city: &str| {
         channel.sh(&format!(
             "mkdir -p old; cp shops/sites.key old; {} sites set old berlin CITY={city}",
@@ -89,7 +89,7 @@ fn follows_and_upgrades(channel: &Channel, released: &Path) {
     channel.publish("set", "berlin CITY=Ulm");
     assert_serves(&board, "1 Ulm");
 
-    let fingerprint = board.skep(&["sites", "fingerprint"]);
+    let fingerprint = channel.sh(&format!("skep -H {} sites fingerprint", board.host()));
     channel.publish("set", &format!("berlin --accept-key {}", fingerprint.ok()));
     channel.wait_for("berlin", &["running"]);
 }
