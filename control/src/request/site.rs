@@ -5,20 +5,38 @@
 
 use super::*;
 use crate::model::site::{
-    COMMANDS_MAX, CommandResult, CommandState, Enrolment, Order, Route, Site, SiteRequest, skips,
+    COMMANDS_MAX, CommandResult, CommandState, Enrolment, KeyPair, Order, Route, Site, SiteRequest,
+    skips,
 };
 
 pub(super) fn evaluate(context: &Context<'_>, request: SiteRequest) -> Outcome<AnyReply> {
     let state = context.state;
-    let site = Site::after(state.record(""), request)?;
+    let stored: Option<Site> = state.record("");
+    let keys = match (&request, &stored) {
+        (SiteRequest::Keys(keys), _) if state.record::<KeyPair>("").is_none() => {
+            state.put_record("", keys)?
+        }
+        (SiteRequest::Enrol(enrolment), Some(site)) if site.enrolment.key == enrolment.key => None,
+        // A site is enrolled anew after the theft of a card, which has the old keys.
+        (SiteRequest::Enrol(_) | SiteRequest::Leave, _) => state.remove_record::<KeyPair>(""),
+        _ => None,
+    };
+    let passphrase_of = |site: &Site| site.order.seal.as_ref()?.backup_passphrases.last().cloned();
+    let earlier_passphrase = stored.as_ref().and_then(passphrase_of);
+    let site = Site::after(stored, request)?;
+    let has_new_passphrase = site.as_ref().and_then(passphrase_of) != earlier_passphrase;
     let destination = site.as_ref().map(Site::backup_destination);
-    let schedule = super::nightly::follow_order(context, &destination.unwrap_or_default())?;
+    let schedule = super::nightly::follow_order(
+        context,
+        &destination.unwrap_or_default(),
+        has_new_passphrase,
+    )?;
     let change = match site {
         Some(site) => state.put_record("", &site)?,
         None => state.remove_record::<Site>(""),
     };
     Ok(Accepted {
-        changes: change.into_iter().chain(schedule).collect(),
+        changes: change.into_iter().chain(schedule).chain(keys).collect(),
         reply: RequestReply::Done.into(),
     })
 }
@@ -48,6 +66,7 @@ impl Site {
             },
             (SiteRequest::BeginCommand(id), Some(site)) => site.with_command(id)?,
             (SiteRequest::EndCommand(result), Some(site)) => site.with_result(result),
+            (SiteRequest::Keys(_), Some(site)) => site,
         };
         Ok(Some(site))
     }
@@ -104,9 +123,10 @@ impl Site {
             self.order = order;
             self.is_from_stick = false;
         } else if order.serial == self.order.serial {
-            // An older leader has stored this order without its OS update, or without its backup.
+            // An older leader has stored this order without its OS update, its backup or its seal.
             self.order.os = self.order.os.take().or(order.os);
             self.order.backup = order.backup;
+            self.order.seal = self.order.seal.take().or(order.seal);
         }
         match route {
             Some(route) => self.route = route,
@@ -227,5 +247,7 @@ mod compat {
     fn reads_version_1() {
         skep_compat::json::<super::Site>("site");
         skep_compat::json::<crate::model::site::Report>("site-report");
+        skep_compat::json::<super::KeyPair>("site-keys");
+        skep_compat::json::<crate::model::site::Seal>("site-seal");
     }
 }
