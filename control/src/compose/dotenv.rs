@@ -7,6 +7,7 @@
 use super::encoding::{SAVE_AS_UTF8, UNDECODABLE};
 use super::error::{ComposeError, Position};
 use super::interpolate::{Lookup, substitute};
+use super::variable_uses::{Read, VariableState};
 use std::collections::BTreeMap;
 
 /// Maximum total bytes of all values in one file, after substitution.
@@ -18,6 +19,8 @@ pub(super) struct DotEnv {
     /// Lines that were skipped because they are not statements. Compose rejects them.
     pub(super) skipped: Vec<ComposeError>,
     pub(super) warnings: Vec<ComposeError>,
+    /// What each variable was made of.
+    pub(super) reads: Vec<(String, Read)>,
 }
 
 impl DotEnv {
@@ -107,11 +110,17 @@ impl<'a> Parser<'a> {
         let value = match value {
             Some(value) => {
                 self.advance_to(value.trim_start_matches(is_blank));
-                Some(self.parse_value(position).map_err(problem)?)
+                Some(self.parse_value(name, position).map_err(problem)?)
             }
             None => {
                 self.advance_to(rest);
-                (self.lookup)(name)
+                let value = (self.lookup)(name);
+                let read = Read {
+                    name: name.to_owned(),
+                    state: VariableState::of(value.as_deref(), VariableState::Unset),
+                };
+                self.file.reads.push((name.to_owned(), read));
+                value
             }
         };
         let Some(value) = value else { return Ok(()) };
@@ -128,7 +137,7 @@ impl<'a> Parser<'a> {
         Ok(())
     }
 
-    fn parse_value(&mut self, position: Position) -> Result<String, String> {
+    fn parse_value(&mut self, made: &str, position: Position) -> Result<String, String> {
         let template = match self.rest.chars().next() {
             Some('\'') => return self.parse_quoted('\'', position),
             Some('"') => unescape(&self.parse_quoted('"', position)?),
@@ -145,6 +154,10 @@ impl<'a> Parser<'a> {
             .warnings()
             .map(|message| ComposeError::new(position, message));
         self.file.warnings.extend(warnings);
+        let reads = expanded.reads.into_iter();
+        self.file
+            .reads
+            .extend(reads.map(|read| (made.to_owned(), read)));
         Ok(expanded.text)
     }
 

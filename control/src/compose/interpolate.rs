@@ -8,6 +8,7 @@ use super::Dialect;
 use super::encoding::{SAVE_AS_UTF8, UNDECODABLE};
 use super::error::ComposeError;
 use super::site_variables;
+use super::variable_uses::{Read, VariableState};
 use super::yaml::node::{Node, Value};
 
 /// Deepest nesting of `${...}` in defaults.
@@ -69,13 +70,14 @@ pub(super) fn interpolate(
 #[derive(Debug, Default)]
 pub(super) struct Expanded {
     pub(super) text: String,
-    /// Unset variables that were replaced by an empty string.
-    unset: Vec<String>,
+    pub(super) reads: Vec<Read>,
 }
 
 impl Expanded {
     pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
-        self.unset.iter().map(|name| {
+        let reads = self.reads.iter();
+        let unset = reads.filter(|read| read.state == VariableState::Unset);
+        unset.map(|Read { name, .. }| {
             format!(
                 "the variable {name:?} is not set, so it is replaced by an empty string: \
                  set it, or write $$ for a dollar sign"
@@ -148,11 +150,16 @@ impl Substitution<'_> {
     }
 
     fn push_variable(&mut self, name: &str) -> Result<(), String> {
-        match (self.lookup)(name) {
-            Some(value) => return self.push(&value),
-            None => self.output.unset.push(name.to_owned()),
-        }
-        Ok(())
+        let value = (self.lookup)(name);
+        self.note(name, value.as_deref(), VariableState::Unset);
+        self.push(&value.unwrap_or_default())
+    }
+
+    fn note(&mut self, name: &str, value: Option<&str>, if_unset: VariableState) {
+        self.output.reads.push(Read {
+            name: name.to_owned(),
+            state: VariableState::of(value, if_unset),
+        });
     }
 
     /// Appends the value of `${expression}`.
@@ -162,6 +169,9 @@ impl Substitution<'_> {
         let is_open = |value: &String| site_variables::is_placeholder_of(name, value);
         if !rest.is_empty() && value.as_ref().is_some_and(is_open) {
             return self.push_open(name, rest, depth);
+        }
+        if !rest.is_empty() {
+            self.note(name, value.as_deref(), VariableState::Defaulted);
         }
         // With a colon, an empty value counts as unset.
         let (value, operation) = match rest.strip_prefix(':') {

@@ -13,6 +13,7 @@
 //! | `read`, `node` | build a tree of values with source positions |
 //! | `interpolate`, `dotenv`, `envfile` | variables |
 //! | `site_variables` | the variables that a bundle leaves to each site |
+//! | `variable_uses` | which variables were read, and for which keys |
 //! | `as_written` | values whose variables are not filled in |
 //! | `include`, `select` | referenced files; selection of services |
 //! | `docker_keys`, `extensions` | Compose-only keys; skep's extensions |
@@ -60,6 +61,7 @@ mod specs;
 #[cfg(test)]
 mod tests;
 mod value;
+mod variable_uses;
 pub mod yaml;
 
 #[doc(hidden)]
@@ -81,7 +83,7 @@ pub use mounts::{Bind, Cluster, ImageOptions, Mount, Mounts, Tmpfs, VolumeOption
 pub use ports::{HostIp, Port, Ports};
 pub use references::{Mode, Reference, References};
 #[doc(hidden)]
-pub use sealing::{SealedStack, seal_values, shows_value, unseal_values};
+pub use sealing::{SealedStack, seal_values, shows_value};
 pub use security::SecurityOption;
 #[doc(hidden)]
 pub use site_variables::{fill_site_values, is_open, open_variables};
@@ -91,6 +93,8 @@ pub use value::{
     Environment, External, HealthTest, Hosts, Pairs, Ratio, Scalar, Size, StringList, Ulimit,
     Variable,
 };
+#[doc(hidden)]
+pub use variable_uses::{UsePlace, VariableState, VariableUse, VariableUses};
 pub use yaml::read::FILE_BYTES_MAX;
 
 use section::Section;
@@ -191,6 +195,7 @@ struct Reading {
     differences: BTreeSet<String>,
     /// The stack is only to be printed, with its variables as they are written.
     keeps_variables: bool,
+    uses: VariableUses,
 }
 
 /// One file's part of the stack.
@@ -231,6 +236,7 @@ pub struct Loaded {
     /// How to build the image of each service that has `build`.
     builds: BTreeMap<String, BuildRequest>,
     client_keys: BTreeMap<String, ClientKeys>,
+    uses: VariableUses,
 }
 
 /// Parses stack files in order; the first file has no special role. The files that they include or
@@ -439,6 +445,8 @@ fn parse(
     let mut warnings = Vec::from_iter(more.map(|position| ComposeError::new(position, ignored)));
     if context.interpolates {
         let lookup = |name: &str| context.variable(name);
+        let has_own_services = !file.is_base && !file.text.contains("extends");
+        reading.uses.add_file(&root, &lookup, has_own_services);
         interpolate::interpolate(&mut root, dialect, &lookup, &mut warnings)?;
     }
     let located = warnings
@@ -531,6 +539,7 @@ impl Draft {
             dialect,
             mut remarks,
             differences,
+            uses,
             ..
         } = self.reading;
         relations::inherit_volumes(&mut stack).map_err(located)?;
@@ -575,6 +584,7 @@ impl Draft {
             client_keys: client_keys::take(&mut stack),
             stack,
             builds,
+            uses,
             remarks,
             sources: self.sources,
             inactive: self.inactive,
@@ -606,15 +616,21 @@ impl Draft {
                 .iter_mut()
                 .filter(|_| !is_compose || index + 1 == count)
             {
-                resolve::apply_referenced_files(service, &layer.context, read, &mut self.reading)
-                    .and_then(|()| copies.add_resolved(service))
-                    .map_err(|problem| {
-                        problem
-                            .within(name)
-                            .within("services")
-                            .in_file(file)
-                            .locate(&self.sources)
-                    })?;
+                resolve::apply_referenced_files(
+                    name,
+                    service,
+                    &layer.context,
+                    read,
+                    &mut self.reading,
+                )
+                .and_then(|()| copies.add_resolved(service))
+                .map_err(|problem| {
+                    problem
+                        .within(name)
+                        .within("services")
+                        .in_file(file)
+                        .locate(&self.sources)
+                })?;
             }
             match &mut merged {
                 Some(merged) => merged.merge_stack(stack),
@@ -636,6 +652,12 @@ impl Loaded {
     #[doc(hidden)]
     pub fn client_keys(&self) -> &BTreeMap<String, ClientKeys> {
         &self.client_keys
+    }
+
+    /// Returns the variables that its files have read.
+    #[doc(hidden)]
+    pub fn variable_uses(&self) -> &VariableUses {
+        &self.uses
     }
 
     /// Returns the API specs for deploying the stack as `name`.

@@ -6,6 +6,7 @@ use super::error::{ComposeError, Position};
 use super::model::{Content, Service, Stack};
 use super::section::Extensions;
 use super::value::{EnvFile, External, Scalar};
+use super::variable_uses::{UsePlace, VariableState};
 use super::yaml::node::Node;
 use super::{Dialect, Reading, Remarks, StackLayer, Surroundings, dotenv, encoding, envfile};
 use std::collections::BTreeMap;
@@ -300,12 +301,13 @@ type FileContents = BTreeMap<String, Result<String, String>>;
 
 /// Applies the contents of the env, label and seccomp files that the service names.
 pub(super) fn apply_referenced_files(
+    key: &str,
     service: &mut Service,
     context: &Surroundings,
     contents: &FileContents,
     reading: &mut Reading,
 ) -> Result<(), ComposeError> {
-    apply_env_files(service, context, contents, reading)
+    apply_env_files(key, service, context, contents, reading)
         .map_err(|error| error.within("env_file"))?;
     apply_label_files(service, context, contents, &mut reading.remarks.warnings)
         .map_err(|error| error.within("label_file"))?;
@@ -331,6 +333,7 @@ fn file_text<'a>(
 /// Merges the service's `environment` over its env files. A variable without a value gets the
 /// client's. With `docker stack`, so does an empty one.
 fn apply_env_files(
+    key: &str,
     service: &mut Service,
     context: &Surroundings,
     contents: &FileContents,
@@ -340,6 +343,17 @@ fn apply_env_files(
     let path_of = |file: &EnvFile| absolute_path(&context.folder, &file.path);
     let exists = |file: &EnvFile| matches!(contents.get(&path_of(file)), Some(Ok(_)));
     let files = &mut service.env_file.0;
+    for file in files.iter().filter(|file| file.is_optional) {
+        let name = file.path.rsplit(['/', '\\']).next().unwrap_or_default();
+        let state = if exists(file) {
+            VariableState::Set
+        } else {
+            VariableState::MissingFile
+        };
+        reading
+            .uses
+            .add(name, state, UsePlace::in_environment(key, None));
+    }
     files.retain(|file| !file.is_optional || exists(file));
     let mut environment: BTreeMap<String, Option<String>> = BTreeMap::new();
     for file in files {
@@ -350,6 +364,9 @@ fn apply_env_files(
             value.filter(|_| is_compose)?.clone()
         };
         let lookup = |name: &str| context.variable(name).or_else(|| earlier(name));
+        if !file.is_raw {
+            reading.uses.add_env_file(key, text, &lookup);
+        }
         let lines =
             envfile::read((&path, text), file.is_raw, &lookup, reading).map_err(|message| {
                 ComposeError::new(
@@ -361,6 +378,12 @@ fn apply_env_files(
     }
     environment.append(&mut service.environment.0);
     for (name, value) in &mut environment {
+        if value.is_none() {
+            let state = VariableState::of(context.variable(name).as_deref(), VariableState::Unset);
+            reading
+                .uses
+                .add(name, state, UsePlace::in_environment(key, Some(name)));
+        }
         if value.as_ref().is_none_or(|it| it.is_empty() && !is_compose)
             && let Some(client_value) = context.variable(name)
         {

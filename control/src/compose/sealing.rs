@@ -79,15 +79,6 @@ pub fn seal_values(text: &str, private: &[&str]) -> Result<SealedStack, String> 
     })
 }
 
-/// Returns the text with the sealed values, and with the placeholders of the other variables.
-pub fn unseal_values(text: &str, values: &BTreeMap<String, String>) -> String {
-    let mut text = text.to_owned();
-    for (name, value) in values {
-        text = text.replace(&format!("{START}{name}{END}"), value);
-    }
-    text
-}
-
 fn entries_of(node: &mut Node) -> &mut [Entry] {
     match &mut node.value {
         Value::Map(entries) => entries,

@@ -13,6 +13,7 @@
 //! | `values` | | the same for values and secrets |
 //! | `tally` | | whether a rollout goes on, waits or halts |
 //! | `changes` | | what a rollback undoes |
+//! | `secrets` | | which secrets a site keeps when it goes back |
 //! | `os` | | which profiles of an OS release each site gets |
 //! | `cards` | | notices a new card, and two swarms that report as one site |
 //! | `sharing` | | one roster for several owners |
@@ -34,6 +35,7 @@ mod os;
 mod poller;
 mod remedies;
 mod roster;
+mod secrets;
 #[cfg(test)]
 mod sequences_tests;
 mod sharing;
@@ -62,11 +64,12 @@ pub use orders::SERIALS_PER_KEY;
 pub use poller::{Action, DownloadError, Facts, Outcome, Poller};
 pub use remedies::{command_line, remedy_at};
 pub use roster::{Assignment, Kind, Member, Release, Roster, Settings, check_name};
+pub use secrets::{KeptSecret, KeptSecrets, SitesBySecret};
 pub use sharing::Sharing;
 pub use standing::{Heard, SiteState, Standing};
 pub use values::{EarlierSettings, Named, Withheld};
 pub use waves::{Pace, Rollout, RolloutPlan, Tolerance, Wave, some_of};
-pub use withdrawal::Undone;
+pub use withdrawal::{Rollback, Undone};
 
 use crate::model::site::*;
 use changes::ChangeKind;

@@ -208,7 +208,7 @@ impl Roster {
         let release = self.releases.get(&assignment.target)?;
         Some(Deployment {
             job: assignment.job(&release.name),
-            ..release.deployment(self.settings_of(member))
+            ..member.deployment(release, self.settings_of(member))
         })
     }
 }

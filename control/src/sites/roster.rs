@@ -75,6 +75,9 @@ pub struct Roster {
     pub count_of_changes: u64,
     #[serde(skip_serializing_if = "Withheld::is_unused")]
     pub withheld_from_new: Withheld,
+    /// Those that a new site gets.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub kept_secrets: KeptSecrets,
     /// That of the last rollout that had several waves.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pace: Option<Pace>,
@@ -117,6 +120,12 @@ pub struct Release {
     /// The project's own values and secrets, which travel in the orders and not in the bundle. A
     /// site's or a default secret wins over one of these.
     pub sealed: Settings,
+    /// What the bundle's own encrypted secrets hold, in base64. Only a kept one enters an order.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub bundled_secrets: BTreeMap<String, String>,
+    /// Whether each variable that its project has read had a value. `None` if that is not known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub had_values: Option<BTreeMap<String, bool>>,
 }
 
 /// One site, as its owner knows it.
@@ -162,6 +171,8 @@ pub struct Member {
     pub added_in: u64,
     #[serde(skip_serializing_if = "Withheld::is_unused")]
     pub withheld: Withheld,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub kept_secrets: KeptSecrets,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub commands: Vec<RequestedCommand>,
     #[serde(skip_serializing_if = "Cards::is_unused")]
@@ -345,6 +356,7 @@ impl Roster {
     }
 
     fn join_others(&self, member: &mut Member) {
+        self.share_kept_secrets(member);
         for (kind, common) in [
             (Kind::Release, &self.common_release),
             (Kind::Upgrade, &self.common_upgrade),

@@ -3,7 +3,7 @@
 use super::values_tests::{rolled_out, set, unset};
 use super::waves_tests::{NOW, SOAK, plan_of, say};
 use super::*;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The first wave, and a site of the second. No verb names the third site.
 const FIRST: &str = "s0";
@@ -20,6 +20,13 @@ enum Verb {
     Step,
     Halt,
     Rollback,
+    RollbackRelease,
+    /// Its project has another secret.
+    ReleaseWithOwnSecret,
+    /// As with `release --secret`.
+    ReleaseWithSecret,
+    SetSecretInWaves,
+    SetSecretAtOnce,
     /// The first wave reports a failure before `sites step`.
     Fail,
     Add,
@@ -46,6 +53,18 @@ const FOR_ONE_SITE: [Verb; 6] = [
     Verb::SetOrUnset(LATER),
 ];
 
+const WITH_SECRETS: [Verb; 9] = [
+    Verb::ReleaseWithOwnSecret,
+    Verb::ReleaseWithSecret,
+    Verb::SetSecretInWaves,
+    Verb::SetSecretAtOnce,
+    Verb::Step,
+    Verb::Halt,
+    Verb::Rollback,
+    Verb::RollbackRelease,
+    Verb::PinOrUnpin(FIRST),
+];
+
 #[derive(Clone)]
 struct World {
     roster: Roster,
@@ -54,6 +73,8 @@ struct World {
     untried: BTreeSet<String>,
     /// The sites that have had a wave to themselves.
     trial_sites: BTreeSet<String>,
+    /// The contents of the secret that each site has run, with the newest last.
+    secrets_run: BTreeMap<String, Vec<String>>,
 }
 
 /// The release and the value of A in a site's order.
@@ -62,7 +83,39 @@ struct Ordered {
     site: String,
     release: String,
     value: String,
+    secret: String,
     is_held: bool,
+}
+
+fn set_secret(roster: &mut Roster, content: &str, plan: Option<RolloutPlan>) -> Result<(), String> {
+    let earlier = roster.earlier_settings();
+    let secrets = &mut roster.defaults.secrets;
+    secrets.insert("token".to_owned(), content.to_owned());
+    let named = Named {
+        defaults: ["token".to_owned()].into(),
+        ..Named::default()
+    };
+    roster.change_values(&earlier, &named, plan, NOW)
+}
+
+/// Rolls back as an owner who does not ask for old secrets.
+fn roll_back(roster: &mut Roster, is_of_release: bool) -> Result<(), String> {
+    let before = roster.clone();
+    let undone = roster.roll_back(Rollback {
+        is_of_release,
+        ..Rollback::default()
+    })?;
+    if !roster.revived_secrets(&before).is_empty() {
+        assert!(matches!(undone, Undone::Values(_)));
+        return Err("it needs the old secrets".to_owned());
+    }
+    // What was set after the release stays, and only the release's own value goes.
+    let last = before.changes.last();
+    if is_of_release && last.is_some_and(|last| last.is_of_values() && last.names.contains("A")) {
+        let value = &before.defaults.values["A"];
+        assert!(value.starts_with("needs") || *value == roster.defaults.values["A"]);
+    }
+    Ok(())
 }
 
 impl World {
@@ -73,19 +126,35 @@ impl World {
             .retain(|name, _| [FIRST, LATER, THIRD].contains(&name.as_str()));
         Self {
             roster,
+            secrets_run: BTreeMap::new(),
             history: Vec::new(),
             untried: BTreeSet::new(),
             trial_sites: BTreeSet::new(),
         }
     }
 
+    fn with_secret() -> Self {
+        let mut world = Self::new();
+        for release in world.roster.releases.values_mut() {
+            release.secrets.insert("token".to_owned());
+            let secrets = &mut release.sealed.secrets;
+            secrets.insert("token".to_owned(), format!("of {}", release.name));
+        }
+        world.roster.settle(NOW).unwrap();
+        world.report_all();
+        world
+    }
+
     fn ordered(&self, site: &str) -> Ordered {
         let member = &self.roster.sites[site];
         let job = member.release.as_ref().unwrap();
+        let release = &self.roster.releases[&job.target];
+        let mut deployment = member.deployment(release, self.roster.settings_of(member));
         Ordered {
             site: site.to_owned(),
+            secret: deployment.secrets.remove("token").unwrap_or_default(),
             release: job.target.clone(),
-            value: self.roster.settings_of(member).values["A"].clone(),
+            value: deployment.values["A"].clone(),
             is_held: job.is_held,
         }
     }
@@ -108,6 +177,10 @@ impl World {
                 say(&mut self.roster, &site, JobState::Running, SOAK);
                 self.untried.remove(&ordered.release);
                 self.untried.remove(&ordered.value);
+                self.secrets_run
+                    .entry(site)
+                    .or_default()
+                    .push(ordered.secret);
             }
         }
     }
@@ -116,11 +189,15 @@ impl World {
         let word = self.history.len().to_string();
         self.history.push(verb);
         let roster = &mut self.roster;
-        let release = roster.releases.values().next().unwrap().clone();
+        let mut release = roster.releases.values().next().unwrap().clone();
+        if WITH_SECRETS.contains(&verb) {
+            let secrets = &mut release.sealed.secrets;
+            secrets.insert("token".to_owned(), format!("of {word}"));
+        }
         roster.releases.insert(word.clone(), release);
         let plan = plan_of(&word, "ring=true");
         match verb {
-            Verb::Release => roster.start(plan, NOW)?,
+            Verb::Release | Verb::ReleaseWithOwnSecret => roster.start(plan, NOW)?,
             Verb::ReleaseWithValue => set(roster, "", &format!("needs {word}"), Some(plan))?,
             Verb::SetInWaves => set(roster, "", &word, Some(plan_of("", "ring=true")))?,
             Verb::SetAtOnce => set(roster, "", &format!("urgent {word}"), None)?,
@@ -129,7 +206,11 @@ impl World {
                 self.roster.step(NOW);
             }
             Verb::Halt => roster.halt("by hand"),
-            Verb::Rollback => _ = roster.roll_back(false)?,
+            Verb::Rollback => roll_back(roster, false)?,
+            Verb::RollbackRelease => roll_back(roster, true)?,
+            Verb::ReleaseWithSecret => set_secret(roster, &word, Some(plan))?,
+            Verb::SetSecretInWaves => set_secret(roster, &word, Some(plan_of("", "ring=true")))?,
+            Verb::SetSecretAtOnce => set_secret(roster, &word, None)?,
             Verb::Fail if !roster.rollout.iter().any(Rollout::is_under_way) => {
                 return Err("no rollout can fail".to_owned());
             }
@@ -186,7 +267,14 @@ impl World {
         let is_parted = |order: &Ordered| {
             ["old", "new"].contains(&order.release.as_str()) && order.value.starts_with("needs")
         };
-        if self.untried.iter().any(is_widespread) {
+        let is_revived = |order: &Ordered| {
+            self.secrets_run
+                .get(&order.site)
+                .is_some_and(|run| run.contains(&order.secret) && run.last() != Some(&order.secret))
+        };
+        if orders.iter().any(is_revived) {
+            Some("a replaced secret has come back")
+        } else if self.untried.iter().any(is_widespread) {
             Some("an untried change has left the first wave")
         } else if orders.iter().any(is_parted) {
             Some("a value has gone without its release")
@@ -249,5 +337,18 @@ fn no_five_commands_for_all_sites_break_a_rule() {
 fn no_four_commands_with_pins_own_values_and_new_sites_break_a_rule() {
     let verbs = [&FOR_ALL_SITES[..], &FOR_ONE_SITE].concat();
     let faults = World::new().explore(&verbs, 4);
+    assert!(faults.is_empty(), "{}", faults.join("\n"));
+}
+
+#[test]
+fn no_four_commands_with_the_rollback_of_a_release_alone_break_a_rule() {
+    let others = [Verb::RollbackRelease, Verb::SetOrUnset(LATER)];
+    let faults = World::new().explore(&[&FOR_ALL_SITES[..], &others].concat(), 4);
+    assert!(faults.is_empty(), "{}", faults.join("\n"));
+}
+
+#[test]
+fn no_four_commands_bring_a_replaced_secret_back() {
+    let faults = World::with_secret().explore(&WITH_SECRETS, 4);
     assert!(faults.is_empty(), "{}", faults.join("\n"));
 }

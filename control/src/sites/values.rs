@@ -73,6 +73,19 @@ impl Edits {
         edit_table(&mut settings.secrets, &self.secrets);
     }
 
+    /// Copies the values and secrets that these edits name, and returns their names.
+    fn redo(&self, from: &Settings, to: &mut Settings) -> BTreeSet<String> {
+        let mut edits = Self::between(to, from);
+        edits
+            .values
+            .retain(|name, _| self.values.contains_key(name));
+        edits
+            .secrets
+            .retain(|key, _| self.secrets.contains_key(key));
+        edits.apply(to);
+        self.names().map(str::to_owned).collect()
+    }
+
     pub(super) fn append(&mut self, other: Self) {
         self.values.extend(other.values);
         self.secrets.extend(other.secrets);
@@ -153,7 +166,10 @@ impl Release {
 }
 
 impl Member {
-    fn release_in<'a>(&self, releases: &'a BTreeMap<String, Release>) -> Option<&'a Release> {
+    pub(super) fn release_in<'a>(
+        &self,
+        releases: &'a BTreeMap<String, Release>,
+    ) -> Option<&'a Release> {
         releases.get(&self.release.as_ref()?.target)
     }
 }
@@ -191,6 +207,13 @@ impl Roster {
         plan: Option<RolloutPlan>,
         now: i64,
     ) -> Result<(), String> {
+        self.accept_named_secrets(named);
+        let change = self.change_since(earlier, named);
+        self.deliver(change, earlier, named, plan, now)
+    }
+
+    /// Returns the record that undoes the edits since `earlier`.
+    fn change_since(&self, earlier: &EarlierSettings, named: &Named) -> Change {
         let mut change = self.new_change(ChangeKind::Values);
         change.names = named.own.values().flatten().cloned().collect();
         change.names.extend(named.defaults.iter().cloned());
@@ -203,6 +226,52 @@ impl Roster {
                     .map(|undo| (name.clone(), undo)),
             );
         }
+        change
+    }
+
+    /// Makes a change again that was undone. `after` is the roster that had it as its last one.
+    pub(super) fn redo_values(&mut self, undone: &Change, after: &Self) -> Result<(), String> {
+        let earlier = self.earlier_settings();
+        let mut named = Named {
+            defaults: undone.defaults.redo(&after.defaults, &mut self.defaults),
+            ..Named::default()
+        };
+        for (site, undo) in &undone.own {
+            if let Some((member, later)) = self.sites.get_mut(site).zip(after.sites.get(site)) {
+                let names = undo.redo(&later.settings, &mut member.settings);
+                named.own.insert(site.clone(), names);
+            }
+        }
+        let mut change = self.change_since(&earlier, &named);
+        if undone.kind == ChangeKind::Values {
+            return self.deliver(change, &earlier, &named, None, 0);
+        }
+        // Only the sites that its waves have reached get it again.
+        self.withhold(&earlier);
+        let give = |withheld: &mut Withheld, later: &Withheld| {
+            let lacking = later.names();
+            withheld.give_named(|name| {
+                undone.names.contains(name) && !lacking.contains(&name.as_str())
+            });
+        };
+        give(&mut self.withheld_from_new, &after.withheld_from_new);
+        for (member, later) in self.sites.values_mut().zip(after.sites.values()) {
+            give(&mut member.withheld, &later.withheld);
+        }
+        change.kind = ChangeKind::ValuesInWaves;
+        change.names.clone_from(&undone.names);
+        self.record(change);
+        Ok(())
+    }
+
+    fn deliver(
+        &mut self,
+        mut change: Change,
+        earlier: &EarlierSettings,
+        named: &Named,
+        plan: Option<RolloutPlan>,
+        now: i64,
+    ) -> Result<(), String> {
         let Some(plan) = plan else {
             self.give_at_once(named);
             self.follow_own_values(earlier, &change);
@@ -330,7 +399,9 @@ impl Roster {
         let Some(rollout) = self.rollout.as_ref().filter(is_unfinished) else {
             return;
         };
-        let edits = self.for_earlier_releases();
+        let mut edits = self.for_earlier_releases();
+        // A site that has been given a release's secret keeps it.
+        edits.secrets.clear();
         let is_earlier = |job: &Assignment| {
             job.target != rollout.target && !rollout.abandoned.contains(&job.target)
         };
@@ -446,6 +517,8 @@ impl Roster {
         let own = self.sites.iter().flat_map(|(site, member)| {
             let secrets = member.settings.secrets.iter();
             let secrets = secrets.chain(member.withheld.present.secrets());
+            let kept = member.kept_secrets.iter();
+            let secrets = secrets.chain(kept.map(|(key, kept)| (key, &kept.newest)));
             secrets.map(move |(key, content)| [content.as_str(), key, site])
         });
         defaults.chain(own)

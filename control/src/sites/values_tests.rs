@@ -6,7 +6,7 @@ use super::*;
 /// Ten sites run the release `new`, which has replaced `old`, with A=good.
 pub(super) fn rolled_out() -> Roster {
     let mut roster = in_first_wave("0");
-    roster.roll_back(false).unwrap();
+    roster.roll_back(Rollback::default()).unwrap();
     roster
         .defaults
         .values
@@ -70,7 +70,7 @@ fn having(roster: &Roster, value: &str) -> Vec<String> {
 }
 
 fn undo(roster: &mut Roster) -> Undone {
-    let undone = roster.roll_back(false).unwrap();
+    let undone = roster.roll_back(Rollback::default()).unwrap();
     roster.settle(NOW).unwrap();
     undone
 }
@@ -151,7 +151,7 @@ fn each_rollback_undoes_one_change_and_no_other() {
         assert_eq!(having(&roster, "good").len(), 10);
         undo(&mut roster);
         assert_eq!(given(&roster, "old"), 10);
-        assert!(roster.roll_back(false).is_err());
+        assert!(roster.roll_back(Rollback::default()).is_err());
     }
 }
 

@@ -174,14 +174,14 @@ fn a_halt_holds_a_rollback_returns_and_a_pin_stays() {
     roster.halt("by hand");
     assert_eq!(given(&roster, "new"), 1);
     assert_eq!(
-        roster.roll_back(false),
+        roster.roll_back(Rollback::default()),
         Ok(Undone::Release {
             returning: vec!["s0".to_owned(), "s1".to_owned()],
             staying: 0
         })
     );
     assert_eq!(given(&roster, "old"), 10);
-    assert!(roster.roll_back(false).is_err());
+    assert!(roster.roll_back(Rollback::default()).is_err());
     start(&mut roster, "third", "100%", "0");
     assert_eq!(given(&roster, "third"), 9);
     roster.unpin("s9");
@@ -241,7 +241,7 @@ fn an_old_copy_of_the_roster_replaces_no_newer_order_unasked() {
         |roster| roster.defaults.poll_seconds = Some(5),
         |roster| roster.request_diagnosis("s5", NOW),
         |roster| roster.unpin("s5"),
-        |roster| drop(roster.roll_back(false).unwrap()),
+        |roster| drop(roster.roll_back(Rollback::default()).unwrap()),
         |roster| {
             roster.halt("by hand");
             start_upgrade(roster);
@@ -294,14 +294,14 @@ fn a_rollback_or_a_release_withdraws_a_failed_upgrade() {
     let cures: [fn(&mut Roster); 2] = [
         |roster| {
             assert!(
-                matches!(roster.roll_back(false), Ok(Undone::Upgrade(names)) if names.len() == 9)
+                matches!(roster.roll_back(Rollback::default()), Ok(Undone::Upgrade(names)) if names.len() == 9)
             )
         },
         |roster| start(roster, "third", "100%", "0"),
     ];
     for cure in cures {
         let mut roster = in_first_wave("0");
-        roster.roll_back(false).unwrap();
+        roster.roll_back(Rollback::default()).unwrap();
         start_upgrade(&mut roster);
         roster.settle(NOW).unwrap();
         for (name, state) in [("s0", JobState::Failed), ("s1", JobState::Running)] {
@@ -361,7 +361,7 @@ fn no_rollback_leads_to_a_release_that_has_only_failed() {
     say(&mut roster, "heard", JobState::Failed, 0);
     start(&mut roster, "good", "100%", "0");
     assert_eq!(
-        roster.roll_back(false),
+        roster.roll_back(Rollback::default()),
         Ok(Undone::Release {
             returning: Vec::new(),
             staying: 2
@@ -396,7 +396,7 @@ fn a_site_that_was_off_ends_with_the_release_of_the_others() {
         }
         start(&mut roster, "third", "ring=true", "0");
         if is_rolled_back {
-            roster.roll_back(false).unwrap();
+            roster.roll_back(Rollback::default()).unwrap();
         } else {
             roster.halt("by hand");
             roster.settle(NOW).unwrap();

@@ -4,6 +4,8 @@
 
 use super::*;
 
+const LATER_CHANGE_UNDONE: &str = "a later change was rolled back";
+
 /// What a rollback has undone.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Undone {
@@ -18,6 +20,15 @@ pub enum Undone {
         /// The number of the sites that have no earlier release.
         staying: usize,
     },
+}
+
+/// A rollback as the owner requests it.
+#[derive(Clone, Copy, Default)]
+pub struct Rollback {
+    /// It undoes the last release, and leaves the later changes of values and secrets in force.
+    pub is_of_release: bool,
+    pub gives_old_secrets: bool,
+    pub ignores_windows: bool,
 }
 
 impl Member {
@@ -70,11 +81,53 @@ impl Roster {
         last.map(Change::describe)
     }
 
-    /// Undoes the last change, of whichever kind.
+    /// Undoes the last change, or the last release.
     ///
     /// # Errors
     /// There is none.
-    pub fn roll_back(&mut self, ignores_windows: bool) -> Result<Undone, String> {
+    pub fn roll_back(&mut self, rollback: Rollback) -> Result<Undone, String> {
+        let before = self.clone();
+        let undone = if rollback.is_of_release {
+            self.undo_release_alone(rollback.ignores_windows)?
+        } else {
+            self.undo_last(rollback.ignores_windows)?
+        };
+        if matches!(undone, Undone::Release { .. }) && !rollback.gives_old_secrets {
+            self.keep_secrets_of(&before);
+        }
+        Ok(undone)
+    }
+
+    /// Undoes all changes up to the release, and makes the later ones again. Their records are then
+    /// those of a history that never had the release.
+    fn undo_release_alone(&mut self, ignores_windows: bool) -> Result<Undone, String> {
+        let mut later = Vec::new();
+        while let Some(change) = self.changes.last().filter(|last| last.is_of_values()) {
+            later.push((change.clone(), self.clone()));
+            self.undo_last(ignores_windows)?;
+        }
+        self.resume_interrupted();
+        if !self.rollout.as_ref().is_some_and(Rollout::is_of_release) {
+            return Err(
+                "the last release is undone already, or an upgrade or an OS release has followed it: \
+                 release the older version of your project or its bundle again"
+                    .to_owned(),
+            );
+        }
+        let undone = self.undo_last(ignores_windows)?;
+        for (change, after) in later.iter().rev() {
+            self.redo_values(change, after)?;
+            // Values that are on their way have been tried only with the release that is gone.
+            if change.kind == ChangeKind::ValuesInWaves {
+                self.resume_interrupted();
+                self.halt_withheld_values("the release was rolled back");
+            }
+        }
+        Ok(undone)
+    }
+
+    /// Undoes the last change, of whichever kind.
+    fn undo_last(&mut self, ignores_windows: bool) -> Result<Undone, String> {
         let undone = if let Some(change) = self.changes.pop_if(|change| change.is_of_values()) {
             self.roll_values_back(change)
         } else if let Some(undone) = self.withdraw_upgrade() {
@@ -86,7 +139,7 @@ impl Roster {
             if let Some(change) = self.changes.pop() {
                 self.undo_values(change);
             }
-            self.halt_withheld_values();
+            self.halt_withheld_values(LATER_CHANGE_UNDONE);
             undone
         };
         self.release_holds();
@@ -110,14 +163,14 @@ impl Roster {
         self.undo_values(change);
         if has_rollout {
             self.resume_interrupted();
-            self.halt_withheld_values();
+            self.halt_withheld_values(LATER_CHANGE_UNDONE);
         }
         undone
     }
 
     /// Shows the values that a rollback has left at only some sites as a halted rollout. The undone
     /// change had taken them along, and no wave is left that has tried them alone.
-    fn halt_withheld_values(&mut self) {
+    fn halt_withheld_values(&mut self, reason: &str) {
         let withheld = some_of(&self.withheld_names());
         let is_carrying = |own: &Rollout| own.is_of_release() && !own.has_reached_all();
         if withheld.is_empty() || self.rollout.as_ref().is_some_and(is_carrying) {
@@ -126,15 +179,18 @@ impl Roster {
         self.rollout = Some(Rollout {
             kind: Kind::Release,
             values: format!("the change of {withheld}"),
-            halt: Some("a later change was rolled back".to_owned()),
+            halt: Some(reason.to_owned()),
             waves: 2,
             opened: 1,
             interrupted: self.interrupt(),
             ..Rollout::default()
         });
+        let on_trial = self.withheld_from_new.names();
         for member in self.sites.values_mut().filter(|member| !member.is_pinned) {
             let is_lagging = !member.withheld.names().is_empty();
-            member.wave = Some(usize::from(is_lagging));
+            // A site with its own value has not tried the default.
+            let has_own = on_trial.iter().any(|name| member.settings.has(name));
+            member.wave = (is_lagging || !has_own).then_some(usize::from(is_lagging));
         }
     }
 

@@ -3,7 +3,7 @@
 //! Invariant: of all values it names only images and replica counts, because any other may be a
 //! password.
 
-use super::difference::{Difference, Edit, List, phrases};
+use super::difference::{Detail, Difference, Edit, List, phrases};
 use super::*;
 use crate::compose::IMAGE_LABEL;
 use crate::state::spec_diff::{has_same_tasks, normalized_task};
@@ -81,7 +81,7 @@ pub(super) fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<Differenc
             to: new.mode.replicas(),
         });
     }
-    found.extend(entries(List::Variables, &variables(was), &variables(now)));
+    found.extend(variable_entries(&variables(was), &variables(now)));
     for (list, kind) in [
         (List::Secrets, FileKind::Secret),
         (List::Configs, FileKind::Config),
@@ -139,6 +139,54 @@ pub(super) fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<Differenc
     ];
     let changed = settings.into_iter().filter(|(_, is_changed)| *is_changed);
     found.extend(changed.map(|(key, _)| Difference::Setting { key }));
+    found
+}
+
+/// Returns what a deploy would name of a service. The ID of each secret and config stands for its content.
+pub fn service_details(old: &ServiceSpec, new: &ServiceSpec) -> Vec<Detail> {
+    differences(old, new)
+        .iter()
+        .map(Difference::detail)
+        .collect()
+}
+
+/// The same for variables that belong to no service.
+pub fn variable_details(
+    old: &BTreeMap<String, String>,
+    new: &BTreeMap<String, String>,
+) -> Vec<Detail> {
+    variable_entries(old, new)
+        .iter()
+        .map(Difference::detail)
+        .collect()
+}
+
+/// The same for secrets.
+pub fn secret_details(
+    old: &BTreeMap<String, String>,
+    new: &BTreeMap<String, String>,
+) -> Vec<Detail> {
+    entries(List::Secrets, old, new)
+        .iter()
+        .map(Difference::detail)
+        .collect()
+}
+
+fn variable_entries<T: PartialEq + AsRef<str>>(
+    old: &BTreeMap<String, T>,
+    new: &BTreeMap<String, T>,
+) -> Vec<Difference> {
+    let mut found = entries(List::Variables, old, new);
+    for difference in &mut found {
+        if let Difference::Entry { name, edit, .. } = difference
+            && *edit == Edit::Changed
+            && new
+                .get(name.as_str())
+                .is_some_and(|value| value.as_ref().is_empty())
+        {
+            *edit = Edit::Emptied;
+        }
+    }
     found
 }
 

@@ -43,10 +43,60 @@ pub(super) enum List {
 pub(super) enum Edit {
     Added,
     Changed,
+    /// A variable that had a value has none.
+    Emptied,
     Removed,
 }
 
+/// A difference, for a client that plans a deploy without the leader.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Detail {
+    /// The key of a Compose service.
+    pub key: &'static str,
+    /// The name of a variable, a secret, a config, a mount or a label.
+    pub entry: Option<String>,
+    /// The service has had no such entry.
+    pub is_added: bool,
+    /// The entry is emptied or removed.
+    pub is_lost: bool,
+    pub phrase: String,
+}
+
+impl List {
+    fn key(self) -> &'static str {
+        match self {
+            Self::Variables => "environment",
+            Self::Secrets => "secrets",
+            Self::Configs => "configs",
+            Self::PackedFiles => "files",
+            Self::Mounts => "volumes",
+            Self::Labels => "labels",
+        }
+    }
+}
+
 impl Difference {
+    pub(super) fn detail(&self) -> Detail {
+        let plain = |key| Detail {
+            key,
+            entry: None,
+            is_added: false,
+            is_lost: false,
+            phrase: self.to_string(),
+        };
+        match self {
+            Self::Image { .. } => plain("image"),
+            Self::Replicas { .. } => plain("replicas"),
+            Self::Setting { key } => plain(*key),
+            Self::Entry { list, name, edit } => Detail {
+                entry: Some(name.clone()),
+                is_added: *edit == Edit::Added,
+                is_lost: matches!(edit, Edit::Emptied | Edit::Removed),
+                ..plain(list.key())
+            },
+        }
+    }
+
     pub(super) fn of_creation(spec: &ServiceSpec) -> Self {
         Self::Image {
             from: None,
@@ -55,17 +105,12 @@ impl Difference {
     }
 
     fn without_private_name(self) -> Self {
-        let Self::Entry { list, .. } = &self else {
-            return self;
-        };
-        let key = match list {
-            List::Variables => "environment",
-            List::Secrets => "secrets",
-            List::Configs => "configs",
-            List::PackedFiles => "files",
-            List::Mounts | List::Labels => return self,
-        };
-        Self::Setting { key }
+        match self {
+            Self::Entry { list, .. } if !matches!(list, List::Mounts | List::Labels) => {
+                Self::Setting { key: list.key() }
+            }
+            _ => self,
+        }
     }
 }
 
@@ -110,6 +155,7 @@ impl fmt::Display for Difference {
                 let verb = match edit {
                     Edit::Added => "added",
                     Edit::Changed => "changed",
+                    Edit::Emptied => "emptied",
                     Edit::Removed => "removed",
                 };
                 write!(formatter, "{noun} {name} {verb}")

@@ -44,7 +44,11 @@ mod whole_project;
 
 #[doc(hidden)]
 pub use addresses::unapplied_warning;
+#[doc(hidden)]
+pub use changes::{secret_details, service_details, variable_details};
 pub(crate) use data_restore::evaluate as evaluate_restore;
+#[doc(hidden)]
+pub use difference::Detail;
 #[doc(hidden)]
 pub use history::{is_changed_by_hand, is_stopped_by_hand};
 #[doc(hidden)]

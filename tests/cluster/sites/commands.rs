@@ -31,6 +31,7 @@ fn a_command_runs_at_most_once() {
         ),
         ("volume import sales -", "input does not reach"),
         ("-H tcp://a ps", "takes no -H"),
+        ("service logs -f shop_web", "never ends"),
     ] {
         channel
             .sites("run", &format!("berlin -- {args}"))
@@ -102,11 +103,27 @@ fn a_command_for_a_site_that_is_off_waits_for_its_services() {
     channel.wait_for("berlin", &["running"]);
     board.power_off();
     channel
-        .sites("run", "berlin -- compose -p shop exec web cat /state")
+        .sites("run", "berlin -- compose exec web cat /state")
         .ok();
     board.power_on();
     let shown = channel.await_commands("berlin");
     assert!(shown.contains("the till is open"), "{shown}");
+
+    channel.sites("add", "paris").ok();
+    let everywhere = channel.sites("run", "--all --wait -- compose ps");
+    everywhere.fails_with("site paris has never reported");
+    assert!(
+        everywhere
+            .out
+            .contains("Site berlin: the command has succeeded."),
+        "{everywhere}"
+    );
+    channel
+        .sites(
+            "run",
+            "berlin paris --filter name=berl --wait -- compose restart none",
+        )
+        .fails_with("has not succeeded at site berlin");
 }
 
 #[test]

@@ -114,6 +114,66 @@ fn a_project_reaches_a_site_without_its_passwords_in_the_channel() {
 }
 
 #[test]
+fn a_release_names_its_changes_and_no_way_back_revives_a_secret() {
+    let channel = Channel::start_shared();
+    let service = "{image: busybox, environment: {DB: 'db://${DB_PASSWORD}@db'}, secrets: [token]}";
+    channel.write(
+        "compose.yaml",
+        &format!(
+            "{{name: shop, services: {{web: {service}}}, secrets: {{token: {{file: token.txt}}}}}}"
+        ),
+    );
+    channel.write(".env", "DB_PASSWORD=hunter2\n");
+    channel.write("token.txt", "leaked");
+    channel.sites("add", "berlin").ok();
+    channel.release_project("").ok();
+    channel.sh("rm .env; echo newer >token.txt").ok();
+    let refusal = "DB_PASSWORD is not set: service web: variable DB changed, at site berlin";
+    channel.release_project("").fails_with(refusal);
+    let create = format!(
+        "skep bundle create --compose --stack shop -o shop.9.skep --from docker-archive:{} compose.yaml",
+        sample("busybox").display()
+    );
+    channel.sh(&create).exits(0);
+    channel
+        .sites("release", "shop.9.skep --secret token=token.txt")
+        .fails_with(refusal);
+
+    let assert_says = |output: CmdOutput, words: &str| {
+        assert!(output.exits(0).out.contains(words), "{output}");
+        println!("{output}");
+    };
+    channel.write(".env", "DB_PASSWORD=hunter2\n");
+    assert_says(channel.release_project(""), "web  secret token changed");
+    let stored = || channel.sh("find srv -type f | sort | xargs sha256sum").out;
+    let before = stored();
+    assert_says(
+        channel.sites("rollback", "--dry-run"),
+        "The newer secret token stays at site berlin",
+    );
+    assert_says(
+        channel.sites("rollback", "--dry-run --old-secrets"),
+        "secret token changed",
+    );
+    assert_says(
+        channel.sites("set", "--all --secret token=.env --dry-run"),
+        "secret token changed",
+    );
+    assert_says(
+        channel.sites("pin", "berlin --dry-run"),
+        "nothing was changed",
+    );
+    assert_eq!(stored(), before);
+
+    channel.sites("set", "--all --secret token=.env").ok();
+    channel.sites("rollback", "").fails_with("--old-secrets");
+    assert_says(
+        channel.sites("rollback", "--release"),
+        "Back to shop.1.skep",
+    );
+}
+
+#[test]
 fn a_release_names_a_file_that_is_held_back_and_a_mount_that_it_drops() {
     let channel = Channel::start_shared();
     let write_project = |mounts: &str| {

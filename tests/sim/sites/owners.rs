@@ -18,7 +18,7 @@ use skep_channel::{
 };
 use skep_control::model::site::Blob;
 use skep_control::sites::{
-    Named, Release, RolloutPlan, Roster, Settings, SiteState, Tolerance, Undone, Wave,
+    Named, Release, Rollback, RolloutPlan, Roster, Settings, SiteState, Tolerance, Undone, Wave,
 };
 use skep_images::bundle::SecretKey;
 use std::cell::RefCell;
@@ -242,7 +242,10 @@ impl World {
             && ![Verb::Step, Verb::Run].contains(&verb)
         {
             roster.is_halted().then_some(())?;
-            assert!(matches!(roster.roll_back(false), Ok(Undone::Values(_))));
+            assert!(matches!(
+                roster.roll_back(Rollback::default()),
+                Ok(Undone::Values(_))
+            ));
             self.rollbacks += 1;
             return Some(());
         }

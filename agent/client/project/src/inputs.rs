@@ -25,7 +25,7 @@ pub(crate) struct Inputs {
     /// The Compose files that the command began with.
     first: Vec<String>,
     /// The files of variables that it began with.
-    variables: Vec<String>,
+    pub(crate) variables: Vec<String>,
     /// All further files that were read, or tried.
     others: Vec<String>,
     /// The files of secrets and configs.

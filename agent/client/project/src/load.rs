@@ -8,7 +8,7 @@ use skep_base::files::is_same_file;
 use skep_console::exit::{CliResult, Exit, warn};
 use skep_control::compose::{
     self, ComposeError, Dialect, Draft, FILE_BYTES_MAX, File, Header, Loaded, PROFILES,
-    Surroundings,
+    Surroundings, VariableUses,
 };
 use skep_units::error_text;
 use std::collections::{BTreeMap, BTreeSet};
@@ -206,6 +206,18 @@ impl Project {
         values
     }
 
+    /// Returns the variables that it has read, with those of which its `.env` makes them.
+    pub fn variable_uses(&self) -> VariableUses {
+        let mut uses = self.loaded.variable_uses().clone();
+        let shell = shell_variables();
+        for path in self.inputs.variables.iter().rev() {
+            // `load` has refused each file that cannot be read.
+            let text = read_text(path).unwrap_or_default();
+            uses.add_dot_env(&text, &shell, &self.environment.variables);
+        }
+        uses
+    }
+
     /// Returns the content of each env file by its name, which several files may share.
     pub fn env_file_contents(&self) -> Vec<(String, Vec<u8>)> {
         let dot_env = self.dir.join(".env");
@@ -375,6 +387,13 @@ fn chosen_env_files(named: &[String]) -> Vec<String> {
     }
 }
 
+fn shell_variables() -> BTreeMap<String, String> {
+    let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+    std::env::vars_os()
+        .map(|(name, value)| (text(name), text(value)))
+        .collect()
+}
+
 /// Returns the environment with the chosen files, or else with `.env`, and the warnings about those
 /// files. The variables in `open` are left to each site.
 fn surroundings(
@@ -382,12 +401,9 @@ fn surroundings(
     env_files: VariableFiles<'_>,
     open: &BTreeSet<String>,
 ) -> CliResult<(Surroundings, Vec<String>)> {
-    let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
     let dot_env = format!("{folder}/.env");
     let mut context = Surroundings {
-        environment: std::env::vars_os()
-            .map(|(name, value)| (text(name), text(value)))
-            .collect(),
+        environment: shell_variables(),
         interpolates: true,
         folder,
     };
@@ -397,7 +413,7 @@ fn surroundings(
         context
             .environment
             .entry("HOME".to_owned())
-            .or_insert(text(home.into()));
+            .or_insert(home.to_string_lossy().into_owned());
     }
     context.leave_open(open);
     let chosen = env_files.chosen.iter().map(|path| read_file(path));

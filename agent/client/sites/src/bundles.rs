@@ -1,18 +1,20 @@
 //! Reads a bundle as a release, and puts it and its deltas into `public/blobs`.
 
 use crate::directory::{Directory, failed};
-use crate::leaks;
 use crate::project::Packed;
 use crate::release::Secrecy;
-use skep_bundle::stack_file::StackFile;
+use crate::{leaks, settings, unset};
+use skep_bundle::passphrase::decrypt_with_any;
+use skep_bundle::stack_file::{self, StackFile};
 use skep_channel::{BLOBS_DIR, digest_of, has_digest};
 use skep_console::draft;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::units::human_size;
-use skep_control::compose;
+use skep_control::compose::{self, VariableUses};
 use skep_control::model::site::{Blob, Delta};
-use skep_control::sites::{Release, Roster};
+use skep_control::sites::{Release, Roster, Settings};
 use skep_images::bundle::{Bundle, create_delta};
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Seek as _};
 use std::path::Path;
@@ -25,6 +27,8 @@ pub(crate) struct NewRelease<'a> {
     path: &'a Path,
     pub(crate) bundle: Bundle,
     pub(crate) release: Release,
+    /// The variables that its project has read, if the bundle tells.
+    pub(crate) uses: Option<VariableUses>,
     /// The releases that sites have now.
     bases: Vec<String>,
 }
@@ -51,11 +55,6 @@ pub(crate) fn check_stack(roster: &Roster, stack: &str, flag: &str) -> Result<()
         )),
         None => Ok(()),
     }
-}
-
-/// Returns the number that ends the name of a release, as in `shop.7.skep`.
-fn number_in(name: &str) -> Option<u64> {
-    name.strip_suffix(".skep")?.rsplit('.').next()?.parse().ok()
 }
 
 impl<'a> NewRelease<'a> {
@@ -87,16 +86,16 @@ impl<'a> NewRelease<'a> {
         )
         .map_err(about)?;
         let roster = &mut directory.roster;
-        let numbers = roster
-            .releases
-            .values()
-            .filter_map(|other| number_in(&other.name));
+        let numbers = roster.releases.values().filter_map(Release::number);
         roster.last_number = numbers.fold(roster.last_number, u64::max);
         if let Some(packed) = packed {
             release.sealed = packed.sealed.clone();
             release.name = match &known {
                 Some(known) => {
-                    if number_in(&known.name).is_some_and(|number| number < roster.last_number) {
+                    if known
+                        .number()
+                        .is_some_and(|number| number < roster.last_number)
+                    {
                         exit::warn(&format!(
                             "WARNING: this project is the same as the earlier release {}",
                             known.name
@@ -113,9 +112,7 @@ impl<'a> NewRelease<'a> {
         } else if let Some(known) = &known {
             release.sealed = known.sealed.clone();
         }
-        roster.last_number = roster
-            .last_number
-            .max(number_in(&release.name).unwrap_or(0));
+        roster.last_number = roster.last_number.max(release.number().unwrap_or(0));
         let known = known.unwrap_or_default();
         release.passphrases = known.passphrases;
         if let Some(encrypted) = bundle.secrets()?.filter(|_| release.passphrases.is_empty()) {
@@ -125,6 +122,12 @@ impl<'a> NewRelease<'a> {
             passphrase.decrypt(encrypted).map_err(about)?;
             release.passphrases = passphrase.forms();
         }
+        release.bundled_secrets = bundled_secrets(&bundle, &release.passphrases)?;
+        let uses = match packed {
+            Some(packed) => Some(packed.uses.clone()),
+            None => stack_file::recorded_uses(bundle.stack()?),
+        };
+        release.had_values = uses.as_ref().map(unset::had_values).or(known.had_values);
         release.deltas = known.deltas;
         release.bundle = blob;
         let bases = directory.roster.bases();
@@ -138,6 +141,7 @@ impl<'a> NewRelease<'a> {
             path,
             bundle,
             release,
+            uses,
             bases,
         })
     }
@@ -166,6 +170,19 @@ impl<'a> NewRelease<'a> {
         directory.roster.releases.insert(own.digest, self.release);
         Ok(())
     }
+}
+
+/// Returns those of a bundle's encrypted secrets that an order has room for.
+fn bundled_secrets(bundle: &Bundle, passphrases: &[String]) -> CliResult<BTreeMap<String, String>> {
+    let mut own = Settings::default();
+    if let Some(encrypted) = bundle.secrets()? {
+        for (key, content) in decrypt_with_any(encrypted, passphrases)? {
+            if content.len() as u64 <= settings::SECRET_BYTES_MAX {
+                settings::set_secret_bytes(&mut own, &key, &content);
+            }
+        }
+    }
+    Ok(own.secrets)
 }
 
 fn describe(bundle: &Bundle, path: &Path) -> CliResult<Release> {

@@ -44,8 +44,8 @@ pub(crate) fn release_at(
     let mut mistakes = BTreeMap::<String, Vec<&str>>::new();
     for (done, name) in names.iter().enumerate() {
         show_progress("Checking the sites' values", done, names.len());
-        let settings = directory.roster.newest_settings_of(directory.member(name)?);
-        let deployment = release.deployment(settings);
+        let member = directory.member(name)?;
+        let deployment = member.deployment(release, directory.roster.newest_settings_of(member));
         let key = (
             deployment.values.clone(),
             deployment.secrets.keys().cloned().collect::<Vec<_>>(),

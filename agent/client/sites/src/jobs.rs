@@ -5,12 +5,11 @@ use crate::some_sites;
 use skep_console::exit::{self, CliResult};
 use skep_control::model::site::JobState;
 use skep_control::sites::Kind;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// A site's release before a command changes its values.
 pub(crate) struct EarlierJob {
     id: u64,
-    target: String,
     has_failed_release: bool,
     /// The site has a release that it has not begun, as outside its window.
     has_waiting_release: bool,
@@ -23,7 +22,6 @@ pub(crate) fn snapshot(directory: &Directory) -> BTreeMap<String, EarlierJob> {
             let state = member.status(Kind::Release).map(|status| status.state);
             let earlier = EarlierJob {
                 id: job.id,
-                target: job.target.clone(),
                 has_failed_release: state == Some(JobState::Failed)
                     && member.running() != Some(&job.target),
                 has_waiting_release: matches!(state, None | Some(JobState::Waiting))
@@ -77,19 +75,6 @@ pub(crate) fn number_new_values(
         ));
     }
     Ok(())
-}
-
-/// Names the data mounts that the sites' new releases lack.
-pub(crate) fn warn_of_mounts(directory: &Directory, before: &BTreeMap<String, EarlierJob>) {
-    let mut moves = BTreeSet::new();
-    for (name, member) in &directory.roster.sites {
-        if let Some((earlier, job)) = before.get(name).zip(member.release.as_ref())
-            && earlier.target != job.target
-            && moves.insert([&earlier.target, &job.target])
-        {
-            crate::plan::warn_of_lost_mounts(directory, &earlier.target, &job.target);
-        }
-    }
 }
 
 /// Names the sites whose new jobs wait for their windows.

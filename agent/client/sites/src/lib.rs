@@ -7,10 +7,11 @@
 //! | `sharing`, `upload`, [`cards`], `server`, `unseen` | share it with colleagues, through the channel's server |
 //! | [`channel`], [`probe`] | make a channel, and try its server |
 //! | [`members`], [`removal`], [`set`], [`settings`], `spreadsheet` | add, remove and change sites |
-//! | [`project`], `bundles`, `leaks`, `check`, [`plan`] | make a release, and check it |
+//! | [`project`], `bundles`, `leaks`, `check`, `unset` | make a release, and check it |
+//! | [`plan`] | finds what a command changes in the orders |
 //! | [`release`], `os_release`, [`rollouts`], [`waves`], `jobs` | give the sites releases and upgrades, and undo those |
 //! | [`step`] | opens the next wave, and sends alerts |
-//! | [`requests`] | has a site run a command |
+//! | [`requests`], [`results`] | have sites run a command |
 //! | `reports`, [`survey`], [`filter`], [`overview`] | read the sites' reports |
 //!
 //! An operation takes the path of the directory and its options, and returns its result. It prints
@@ -36,6 +37,7 @@ pub mod release;
 pub mod removal;
 mod reports;
 pub mod requests;
+pub mod results;
 pub mod rollouts;
 mod server;
 pub mod set;
@@ -45,6 +47,7 @@ mod spreadsheet;
 pub mod step;
 pub mod survey;
 mod unseen;
+mod unset;
 mod upload;
 pub mod waves;
 

@@ -19,6 +19,7 @@ const SPREADSHEET_START_BYTES: u64 = 256;
 pub struct NamedSites<'a> {
     pub(crate) sites: Vec<(String, Settings)>,
     pub(crate) spreadsheet: Option<&'a str>,
+    doubts: Vec<spreadsheet::Doubt>,
 }
 
 impl<'a> NamedSites<'a> {
@@ -32,8 +33,11 @@ impl<'a> NamedSites<'a> {
             .iter()
             .map(|name| (name.clone(), common.clone()))
             .collect();
+        let mut doubts = Vec::new();
         if let Some(path) = spreadsheet {
-            for (name, own) in spreadsheet::read(path)? {
+            let sheet = spreadsheet::read(path)?;
+            doubts = sheet.doubts;
+            for (name, own) in sheet.sites {
                 let mut settings = common.clone();
                 settings.merge(&own);
                 sites.push((name, settings));
@@ -42,7 +46,19 @@ impl<'a> NamedSites<'a> {
         if sites.is_empty() {
             return Err(Exit::failure("name a site, or a CSV file with --from"));
         }
-        Ok(Self { sites, spreadsheet })
+        Ok(Self {
+            sites,
+            spreadsheet,
+            doubts,
+        })
+    }
+
+    pub(crate) fn refuse_doubtful(&self, directory: &Directory) -> CliResult {
+        spreadsheet::refuse_doubtful(
+            self.spreadsheet.unwrap_or_default(),
+            &self.doubts,
+            directory,
+        )
     }
 
     pub(crate) fn sorted_names(&self) -> Vec<&str> {
@@ -87,6 +103,7 @@ pub fn add(dir: &Path, named: &NamedSites<'_>) -> CliResult<SiteFiles> {
 
 fn add_sites(directory: &mut Directory, named: &NamedSites<'_>) -> CliResult<SiteFiles> {
     directory.refuse_outdated()?;
+    named.refuse_doubtful(directory)?;
     let dir = directory.name();
     named.note_spreadsheet(&mut directory.roster);
     let mut sites = named.sites.clone();

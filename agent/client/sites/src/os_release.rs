@@ -54,8 +54,11 @@ pub(crate) fn release(
             ));
         }
         roster.start(plan, directory.now)?;
-        options.review.waves(&Waves::of(&directory.roster))?;
-        if options.is_dry_run {
+        options
+            .preview
+            .review
+            .waves(&Waves::of(&directory.roster))?;
+        if options.preview.is_dry_run {
             return Ok(Released::DryRun);
         }
         if let Some(archive) = &loaded.release.packages {

@@ -1,43 +1,62 @@
-//! Finds what a release changes, before any site gets it.
+//! Finds what a command changes: the difference between the sites' orders before and after it.
+//!
+//! Invariant: a plan has the names of variables and secrets, and never their values.
 
 use crate::bundles::NewRelease;
 use crate::directory::Directory;
 use crate::project::reported_platforms;
 use skep_bundle::stack_file::StackFile;
-use skep_console::exit::{self, CliResult};
-use skep_control::compose::{IMAGE_LABEL, unseal_values};
-use skep_control::sites::Release;
-use skep_control::stack::data_targets;
+use skep_console::exit::CliResult;
+use skep_control::compose::IMAGE_LABEL;
+use skep_control::model::{FileKind, ServiceSpec};
+use skep_control::sites::{Kind, Member, Release, Roster, Settings, SitesBySecret};
+use skep_control::stack::{
+    Detail, data_targets, secret_details, service_details, variable_details,
+};
 use skep_images::bundle::Bundle;
 use skep_images::{Digest, Platform, Reference};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-pub struct Plan<'a> {
-    pub name: &'a str,
-    /// Of the bundle, in bytes.
-    pub size: u64,
-    /// The release that it is compared with.
-    pub earlier: Option<&'a str>,
-    /// The removed services come last.
-    pub services: Vec<ServicePlan>,
-    /// The project's secrets that no site gets, because a default with other content comes first.
-    pub overridden_secrets: Vec<&'a str>,
-    /// The project's secrets that a site gets unless it has its own.
-    pub project_secrets: Vec<&'a str>,
-    /// The values and secrets that waves have withheld so far, and that come with the release.
-    pub withheld: Vec<&'a str>,
-    pub missing_platforms: Vec<MissingPlatform>,
+type Table = BTreeMap<String, String>;
+
+#[derive(Clone, Default)]
+pub struct Plan {
+    pub groups: Vec<Group>,
+    /// The secrets that sites keep, although their new orders offer ones that were replaced.
+    pub kept_secrets: SitesBySecret,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Sites whose orders change in the same way.
+#[derive(Clone)]
+pub struct Group {
+    pub sites: Vec<String>,
+    pub change: OrderChange,
+}
+
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct OrderChange {
+    /// The names of the releases. There is no earlier one before the first.
+    pub earlier: Option<String>,
+    pub release: String,
+    pub(crate) earlier_digest: Option<String>,
+    /// The removed services come last.
+    pub services: Vec<ServicePlan>,
+    /// The variables of `x-skep-site`, and the secrets that no service of the plan names.
+    pub details: Vec<Detail>,
+    /// Why the services could not be compared.
+    pub unread: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServicePlan {
     pub name: String,
     pub change: ServiceChange,
+    pub details: Vec<Detail>,
     /// The targets of the writable mounts that a service which stays no longer has.
     pub lost_mounts: Vec<String>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ServiceChange {
     New,
     Unchanged,
@@ -46,72 +65,364 @@ pub enum ServiceChange {
     Removed,
 }
 
+/// What a release adds to its plan.
+pub struct ReleaseNotes<'a> {
+    pub name: &'a str,
+    /// Of the bundle, in bytes.
+    pub size: u64,
+    /// The project's secrets that no site gets, because a default with other content comes first.
+    pub overridden_secrets: Vec<&'a str>,
+    /// The project's secrets that a site gets unless it has its own.
+    pub project_secrets: Vec<&'a str>,
+    /// The values and secrets that waves have withheld so far, and that come with the release.
+    pub withheld: String,
+    pub missing_platforms: Vec<MissingPlatform>,
+}
+
 /// A platform that a site reports, and the first image that is not for it.
 pub struct MissingPlatform {
     pub platform: Platform,
     pub image: String,
 }
 
+/// What a site is to run.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct Ordered {
+    digest: String,
+    name: String,
+    /// Only those of `x-skep-site`.
+    values: Table,
+    /// With those that the bundle holds.
+    secrets: Table,
+    #[serde(skip)]
+    kept_secrets: Vec<String>,
+}
+
+impl Ordered {
+    fn new(member: &Member, release: &Release, settings: Settings) -> Self {
+        let mut kept_secrets: Vec<_> = member.kept_with(release, &settings).into_keys().collect();
+        kept_secrets.retain(|key| release.secrets.contains(key));
+        let deployment = member.deployment(release, settings);
+        let mut values = deployment.values;
+        values.retain(|name, _| !release.sealed.values.contains_key(name));
+        let mut secrets = release.bundled_secrets.clone();
+        secrets.extend(deployment.secrets);
+        Self {
+            digest: release.bundle.digest.clone(),
+            name: release.name.clone(),
+            values,
+            secrets,
+            kept_secrets,
+        }
+    }
+
+    /// Returns what a site's order has now.
+    pub(crate) fn at(roster: &Roster, member: &Member) -> Option<Self> {
+        let release = roster.releases.get(&member.release.as_ref()?.target)?;
+        Some(Self::new(member, release, roster.settings_of(member)))
+    }
+}
+
+/// The sites' orders at one moment.
+pub(crate) struct Orders {
+    pub(crate) sites: BTreeMap<String, Ordered>,
+    /// The roster forgets a release that no order names.
+    releases: BTreeMap<String, Release>,
+}
+
+impl Orders {
+    fn collect(roster: &Roster, ordered: impl Fn(&Member) -> Option<Ordered>) -> Self {
+        let sites = roster.sites.iter();
+        let sites = sites.filter_map(|(name, member)| Some((name.clone(), ordered(member)?)));
+        Self {
+            sites: sites.collect(),
+            releases: roster.releases.clone(),
+        }
+    }
+
+    pub(crate) fn present(roster: &Roster) -> Self {
+        Self::collect(roster, |member| Ordered::at(roster, member))
+    }
+
+    /// Returns those that the command is about to write.
+    pub(crate) fn next(directory: &Directory) -> Self {
+        let mut roster = directory.roster.clone();
+        // The command meets the same refusal when it settles the roster itself.
+        let _ = roster.settle(directory.now);
+        Self::present(&roster)
+    }
+
+    /// Returns those after the last wave of the rollout that the command has begun.
+    pub(crate) fn rolled_out(roster: &Roster) -> Self {
+        let rollout = roster.rollout.as_ref();
+        let rollout = rollout.filter(|rollout| rollout.kind == Kind::Release);
+        let coming = rollout.and_then(|rollout| roster.releases.get(&rollout.target));
+        Self::collect(roster, |member| {
+            let own = member.release.as_ref();
+            let own = own.and_then(|job| roster.releases.get(&job.target));
+            let release = coming.filter(|_| member.wave.is_some()).or(own)?;
+            let settings = roster.newest_settings_of(member);
+            Some(Ordered::new(member, release, settings))
+        })
+    }
+
+    pub(crate) fn release(&self, digest: &str) -> Option<&Release> {
+        self.releases.get(digest)
+    }
+}
+
+/// What is compared of a bundle.
+struct Stack {
+    name: String,
+    text: Vec<u8>,
+    /// The IDs of each image, for each platform.
+    images: Vec<(Option<Reference>, Digest)>,
+    /// Stands for those of its encrypted secrets whose content the roster lacks.
+    encrypted: String,
+    sealed_values: Table,
+}
+
 /// What is compared of a service.
 #[derive(PartialEq)]
 struct Service {
-    settings: String,
-    /// The IDs of its image, for each platform.
+    spec: ServiceSpec,
     image: Vec<Digest>,
-    data_targets: BTreeSet<String>,
 }
 
-fn services_of(release: &Release, bundle: &Bundle) -> CliResult<BTreeMap<String, Service>> {
-    let specs = StackFile::parse_open(bundle.stack()?)?.specs(&release.stack)?;
-    let images = bundle.images()?;
-    let reference = |name: &String| name.parse::<Reference>().ok().map(Reference::tagged);
-    let mut services = BTreeMap::new();
-    for spec in specs.services {
-        let wanted = spec.labels.get(IMAGE_LABEL).and_then(reference);
-        let own = images
+fn reference(name: &str) -> Option<Reference> {
+    name.parse::<Reference>().ok().map(Reference::tagged)
+}
+
+impl Stack {
+    fn read(release: &Release, bundle: &Bundle) -> CliResult<Self> {
+        let images = bundle.images()?;
+        let images = images
             .iter()
-            .filter(|image| image.name.as_ref().and_then(reference) == wanted);
-        let json = serde_json::to_string(&spec).map_err(|error| error.to_string())?;
-        let mut settings = unseal_values(&json, &release.sealed.values);
-        for file in specs
-            .files
-            .iter()
-            .filter(|file| json.contains(&file.spec.name))
-        {
-            settings += &unseal_values(
-                &String::from_utf8_lossy(&file.spec.data),
-                &release.sealed.values,
-            );
-            let secrets = release.sealed.secrets.iter();
-            let own = secrets.filter(|(key, _)| file.spec.name.ends_with(key.as_str()));
-            settings.extend(own.map(|(_, content)| content.as_str()));
-        }
-        let service = Service {
-            data_targets: data_targets(&spec),
-            settings,
-            image: own.map(|image| image.id).collect(),
-        };
-        let name = spec.name.strip_prefix(&format!("{}_", release.stack));
-        services.insert(name.unwrap_or(&spec.name).to_owned(), service);
+            .map(|image| (image.name.as_deref().and_then(reference), image.id));
+        Ok(Self {
+            name: release.stack.clone(),
+            text: bundle.stack()?.to_vec(),
+            images: images.collect(),
+            encrypted: skep_channel::digest_of(bundle.secrets()?.unwrap_or_default())?,
+            sealed_values: release.sealed.values.clone(),
+        })
     }
-    Ok(services)
+
+    /// Returns the services as a site would deploy them, with the content of each file as its ID.
+    fn services(&self, ordered: &Ordered) -> Result<BTreeMap<String, Service>, String> {
+        let mut values = ordered.values.clone();
+        values.extend(self.sealed_values.clone());
+        // Before the first site is added, the variables of `x-skep-site` may have no values.
+        let file = StackFile::for_site(&self.text, &values)
+            .or_else(|_| StackFile::parse_open(&self.text))?;
+        let mut specs = file.specs(&self.name)?;
+        let secrets = file.take_secrets(&mut specs);
+        let prefix = format!("{}_", self.name);
+        let short = |name: &str| name.strip_prefix(&prefix).unwrap_or(name).to_owned();
+        let mut services = BTreeMap::new();
+        for mut spec in specs.services {
+            let container = &mut spec.task_template.container_spec;
+            for used in &mut container.secrets {
+                let mut own = secrets.iter();
+                if let Some(secret) = own.find(|own| own.file.spec.name == used.secret_name) {
+                    let content = ordered.secrets.get(&secret.key);
+                    used.secret_id = content.unwrap_or(&self.encrypted).as_str().into();
+                    used.secret_name.clone_from(&secret.key);
+                }
+            }
+            for used in &mut container.configs {
+                let mut own = specs
+                    .files
+                    .iter()
+                    .filter(|own| own.kind == FileKind::Config);
+                if let Some(config) = own.find(|own| own.spec.name == used.config_name) {
+                    let digest = skep_channel::digest_of(&config.spec.data[..]);
+                    used.config_id = digest.unwrap_or_default().as_str().into();
+                    used.config_name = short(&config.spec.name);
+                }
+            }
+            let wanted = spec
+                .labels
+                .get(IMAGE_LABEL)
+                .and_then(|name| reference(name));
+            let own = self.images.iter().filter(|(name, _)| *name == wanted);
+            let image = own.map(|(_, id)| *id).collect();
+            services.insert(short(&spec.name), Service { spec, image });
+        }
+        Ok(services)
+    }
 }
 
-impl<'a> Plan<'a> {
-    pub(crate) fn of(directory: &'a Directory, new: &'a NewRelease<'_>) -> CliResult<Self> {
-        let roster = &directory.roster;
-        let release = &new.release;
-        let common = roster.common_release_in_use();
-        let mut bases = common.into_iter().chain(roster.bases());
-        let mut earlier = None;
-        let mut before = BTreeMap::new();
-        // A release must work without the bundle that it replaces.
-        if let Some(base) = bases.find_map(|digest| roster.releases.get(&digest))
-            && let Ok(bundle) = directory.stack_of(base)
+/// Reads each release's bundle once.
+struct Stacks<'a> {
+    directory: &'a Directory,
+    new: Option<&'a NewRelease<'a>>,
+    read: BTreeMap<String, Result<Stack, String>>,
+}
+
+impl Stacks<'_> {
+    fn services(
+        &mut self,
+        release: Option<&Release>,
+        ordered: &Ordered,
+    ) -> Result<BTreeMap<String, Service>, String> {
+        let release =
+            release.ok_or_else(|| format!("the channel no longer has {}", ordered.name))?;
+        let new = self.new.filter(|new| new.release.bundle == release.bundle);
+        let directory = self.directory;
+        let stack = self.read.entry(ordered.digest.clone()).or_insert_with(|| {
+            let stack = match new {
+                Some(new) => Stack::read(release, &new.bundle),
+                None => directory
+                    .stack_of(release)
+                    .and_then(|bundle| Stack::read(release, &bundle)),
+            };
+            stack.map_err(|exit| exit.message)
+        });
+        stack.as_ref().map_err(String::clone)?.services(ordered)
+    }
+
+    fn compare(
+        &mut self,
+        before: &Orders,
+        after: &Orders,
+        old: Option<&Ordered>,
+        new: &Ordered,
+    ) -> OrderChange {
+        let mut change = OrderChange {
+            earlier: old.map(|old| old.name.clone()),
+            earlier_digest: old.map(|old| old.digest.clone()),
+            release: new.name.clone(),
+            ..OrderChange::default()
+        };
+        let earlier = old.map(|old| self.services(before.release(&old.digest), old));
+        let later = self.services(after.release(&new.digest), new);
+        // A command must work without the bundle that it leaves.
+        match earlier
+            .transpose()
+            .and_then(|earlier| Ok((earlier, later?)))
         {
-            before = services_of(base, &bundle)?;
-            earlier = Some(base.name.as_str());
+            Ok((earlier, later)) => {
+                change.services = compare_services(earlier.unwrap_or_default(), later)
+            }
+            Err(reason) => change.unread = Some(reason),
         }
+        let none = Table::new();
+        let of_services = || change.services.iter().flat_map(|service| &service.details);
+        let mut details = secret_details(old.map_or(&none, |old| &old.secrets), &new.secrets);
+        details.retain(|detail| of_services().all(|named| named != detail));
+        details.extend(variable_details(
+            old.map_or(&none, |old| &old.values),
+            &new.values,
+        ));
+        change.details = details;
+        change
+    }
+}
+
+impl Plan {
+    /// `new` is a release whose bundle is not in the channel yet. Sites that have it already are listed too.
+    pub(crate) fn between(
+        directory: &Directory,
+        before: &Orders,
+        after: &Orders,
+        new: Option<&NewRelease<'_>>,
+    ) -> Self {
+        let mut plan = Self::default();
+        let mut pairs = BTreeMap::<_, Vec<String>>::new();
+        let new_digest = new.map(|new| &new.release.bundle.digest);
+        for (site, ordered) in &after.sites {
+            let old = before.sites.get(site);
+            if old == Some(ordered) && new_digest != Some(&ordered.digest) {
+                continue;
+            }
+            pairs.entry((old, ordered)).or_default().push(site.clone());
+            for key in &ordered.kept_secrets {
+                let sites = plan.kept_secrets.entry(key.clone()).or_default();
+                sites.push(site.clone());
+            }
+        }
+        // A release that no site gets yet is planned for a new one.
+        let defaults = &directory.roster.defaults;
+        let for_new =
+            new.map(|new| Ordered::new(&Member::default(), &new.release, defaults.clone()));
+        if let Some(ordered) = for_new.as_ref().filter(|_| pairs.is_empty()) {
+            pairs.insert((None, ordered), Vec::new());
+        }
+        let mut stacks = Stacks {
+            directory,
+            new,
+            read: BTreeMap::new(),
+        };
+        let mut groups = BTreeMap::<OrderChange, Vec<String>>::new();
+        let total = pairs.len();
+        for (done, ((old, ordered), sites)) in pairs.into_iter().enumerate() {
+            crate::show_progress("Comparing the sites' orders", done, total);
+            let change = stacks.compare(before, after, old, ordered);
+            groups.entry(change).or_default().extend(sites);
+        }
+        for (change, mut sites) in groups {
+            sites.sort();
+            plan.groups.push(Group { sites, change });
+        }
+        plan
+    }
+}
+
+/// Sees a change before any file changes. An error ends the command.
+pub trait Review {
+    fn plan(&self, plan: &Plan, release: Option<&ReleaseNotes<'_>>) -> CliResult;
+    fn waves(&self, waves: &crate::waves::Waves<'_>) -> CliResult;
+}
+
+/// Shows nothing.
+impl Review for () {
+    fn plan(&self, _plan: &Plan, _release: Option<&ReleaseNotes<'_>>) -> CliResult {
+        Ok(())
+    }
+
+    fn waves(&self, _waves: &crate::waves::Waves<'_>) -> CliResult {
+        Ok(())
+    }
+}
+
+/// Who sees a command's plan, and whether that is all.
+#[derive(Clone, Copy)]
+pub struct Preview<'a> {
+    pub review: &'a dyn Review,
+    pub is_dry_run: bool,
+}
+
+impl Default for Preview<'_> {
+    fn default() -> Self {
+        Self {
+            review: &(),
+            is_dry_run: false,
+        }
+    }
+}
+
+impl Preview<'_> {
+    /// Shows how the orders that the command is about to write differ from those `before` it.
+    pub(crate) fn show(&self, directory: &Directory, before: &Orders) -> CliResult {
+        let plan = Plan::between(directory, before, &Orders::next(directory), None);
+        self.review.plan(&plan, None)
+    }
+
+    /// A dry run meets the same refusals, and writes nothing.
+    pub(crate) fn publish(&self, directory: &mut Directory) -> CliResult {
+        if self.is_dry_run {
+            directory.settle()
+        } else {
+            directory.publish()
+        }
+    }
+}
+
+impl<'a> ReleaseNotes<'a> {
+    pub(crate) fn of(roster: &Roster, new: &'a NewRelease<'_>) -> CliResult<Self> {
+        let release = &new.release;
         let mut overridden_secrets = Vec::new();
         let mut project_secrets = Vec::new();
         for (key, content) in &release.sealed.secrets {
@@ -124,76 +435,65 @@ impl<'a> Plan<'a> {
         Ok(Self {
             name: &release.name,
             size: release.bundle.size,
-            earlier,
-            services: compare(before, services_of(release, &new.bundle)?),
             overridden_secrets,
             project_secrets,
-            withheld: roster.withheld_names(),
-            missing_platforms: missing_platforms(directory, &new.bundle)?,
+            withheld: skep_control::sites::some_of(&roster.withheld_names()),
+            missing_platforms: missing_platforms(roster, &new.bundle)?,
         })
     }
 }
 
-fn compare(
+fn compare_services(
     mut before: BTreeMap<String, Service>,
     after: BTreeMap<String, Service>,
 ) -> Vec<ServicePlan> {
+    let alone = |name, change| ServicePlan {
+        name,
+        change,
+        details: Vec::new(),
+        lost_mounts: Vec::new(),
+    };
     let mut plans = Vec::new();
     for (name, service) in after {
-        let old = before.remove(&name);
-        let change = match &old {
-            None => ServiceChange::New,
-            Some(old) if *old == service => ServiceChange::Unchanged,
-            Some(old) if old.image == service.image => ServiceChange::NewSettings,
-            Some(_) => ServiceChange::NewImage,
+        let Some(old) = before.remove(&name) else {
+            let mut details = service_details(&ServiceSpec::default(), &service.spec);
+            details.retain(|detail| ["environment", "secrets"].contains(&detail.key));
+            plans.push(ServicePlan {
+                details,
+                ..alone(name, ServiceChange::New)
+            });
+            continue;
         };
-        let old_targets = old.map(|old| old.data_targets).unwrap_or_default();
-        let lost_mounts = old_targets
-            .difference(&service.data_targets)
-            .cloned()
-            .collect();
+        let change = if old == service {
+            ServiceChange::Unchanged
+        } else if old.image == service.image {
+            ServiceChange::NewSettings
+        } else {
+            ServiceChange::NewImage
+        };
+        let targets = data_targets(&service.spec);
         plans.push(ServicePlan {
             name,
             change,
-            lost_mounts,
+            details: service_details(&old.spec, &service.spec),
+            lost_mounts: data_targets(&old.spec)
+                .difference(&targets)
+                .cloned()
+                .collect(),
         });
     }
-    plans.extend(before.into_keys().map(|name| ServicePlan {
-        name,
-        change: ServiceChange::Removed,
-        lost_mounts: Vec::new(),
-    }));
+    plans.extend(
+        before
+            .into_keys()
+            .map(|name| alone(name, ServiceChange::Removed)),
+    );
     plans
 }
 
-/// Names the data mounts that services lose when sites go from one release to another.
-pub(crate) fn warn_of_lost_mounts(directory: &Directory, from: &str, to: &str) {
-    // A rollback must work without the bundle that it leaves.
-    let services = |digest: &str| {
-        let release = directory.roster.releases.get(digest)?;
-        services_of(release, &directory.stack_of(release).ok()?).ok()
-    };
-    let before = services(from).unwrap_or_default();
-    for service in compare(before, services(to).unwrap_or_default()) {
-        for path in &service.lost_mounts {
-            exit::warn(&format!(
-                "WARNING: {} {}",
-                service.name,
-                describe_loss(path)
-            ));
-        }
-    }
-}
-
-/// Returns the words for a lost mount, which follow the name of its service.
-pub fn describe_loss(path: &str) -> String {
-    format!("LOSES its writable mount at {path}; that data stays on the boards")
-}
-
-fn missing_platforms(directory: &Directory, bundle: &Bundle) -> CliResult<Vec<MissingPlatform>> {
+fn missing_platforms(roster: &Roster, bundle: &Bundle) -> CliResult<Vec<MissingPlatform>> {
     let mut missing = Vec::new();
     let images = bundle.images()?;
-    for platform in reported_platforms(&directory.roster) {
+    for platform in reported_platforms(roster) {
         let runs = |name: &String| {
             let mut own = images
                 .iter()

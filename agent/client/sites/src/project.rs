@@ -9,7 +9,7 @@ use crate::reports;
 use crate::settings;
 use skep_client::Client;
 use skep_console::exit::{self, CliResult};
-use skep_control::compose::{self, BundleSettings, IMAGE_LABEL};
+use skep_control::compose::{self, BundleSettings, IMAGE_LABEL, VariableUses};
 use skep_control::sites::{Roster, Settings};
 use skep_deploy::sources::{ComputerOptions, SourceOptions, ThisComputer};
 use skep_images::bundle::{Bundle, BundleOptions, ImageVariant, Source};
@@ -69,6 +69,7 @@ pub(crate) struct Packed {
     pub(crate) sealed: Settings,
     /// The name and the content of each env file. No layer may have one.
     pub(crate) env_files: Vec<(String, Vec<u8>)>,
+    pub(crate) uses: VariableUses,
     /// Of the roster at the start, for a release that another overtakes while it is built.
     pub(crate) count_of_changes: u64,
 }
@@ -242,6 +243,7 @@ pub(crate) fn pack(
         path: work_dir.join(format!("{}.skep", std::process::id())),
         sealed: read_secrets(&project)?,
         env_files: project.env_file_contents(),
+        uses: project.variable_uses(),
         count_of_changes: directory.roster.count_of_changes,
     };
     let signing_key = directory.roster.signing_key.clone();

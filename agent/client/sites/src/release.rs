@@ -2,11 +2,11 @@
 
 use crate::bundles::NewRelease;
 use crate::directory::Directory;
-use crate::plan::Plan;
+use crate::plan::{Orders, Plan, Preview, ReleaseNotes};
 use crate::project::{self, Packed, ProjectOptions};
 use crate::sharing::{OnConflict, REFUSE, change};
 use crate::waves::{RolloutOptions, RolloutStatus, Waves, has_waves};
-use crate::{check, os_release, reports};
+use crate::{check, os_release, reports, unset};
 use skep_client::Client;
 use skep_console::exit::{CliResult, Exit};
 use skep_control::sites::{Kind, Named, Settings, some_of};
@@ -18,8 +18,7 @@ pub struct ReleaseOptions<'a> {
     pub defaults: Settings,
     pub rollout: RolloutOptions<'a>,
     pub secrecy: Secrecy<'a>,
-    pub is_dry_run: bool,
-    pub review: &'a dyn Review,
+    pub preview: Preview<'a>,
 }
 
 /// How to treat the secrets in a bundle.
@@ -29,12 +28,8 @@ pub struct Secrecy<'a> {
     pub public: &'a [String],
     /// It is read only for a bundle with encrypted secrets whose passphrase the roster lacks.
     pub passphrase: PassphraseSource,
-}
-
-/// Sees a release before any file changes. An error ends the release.
-pub trait Review {
-    fn plan(&self, plan: &Plan<'_>) -> CliResult;
-    fn waves(&self, waves: &Waves<'_>) -> CliResult;
+    /// The sites get the release's secrets even if they have replaced those since.
+    pub gives_old_secrets: bool,
 }
 
 pub enum Released {
@@ -89,13 +84,19 @@ fn release(
              once: give --waves, or undo it with \"skep sites rollback\""
         )));
     }
+    let before = Orders::present(&directory.roster);
     let earlier = directory.roster.earlier_settings();
     directory.roster.defaults.merge(defaults);
     let new = NewRelease::read(directory, path, packed, &options.secrecy)?;
-    let sites = directory.roster.sites.iter();
-    let (pinned, unpinned): (Vec<_>, Vec<_>) = sites
-        .map(|(name, _)| name.as_str())
-        .partition(|name| directory.roster.sites[*name].is_pinned);
+    let digest = &new.release.bundle.digest;
+    let sites = directory.roster.sites.keys().cloned();
+    let (pinned, unpinned): (Vec<_>, Vec<_>) =
+        sites.partition(|name| directory.roster.sites[name].is_pinned);
+    let gives_old_secrets = options.secrecy.gives_old_secrets;
+    directory
+        .roster
+        .prepare_secrets(&unpinned, digest, gives_old_secrets);
+    let unpinned: Vec<_> = unpinned.iter().map(String::as_str).collect();
     check::release_at(directory, &new.release, &new.bundle, &unpinned)?;
     let named = Named {
         defaults: defaults.names().cloned().collect(),
@@ -106,8 +107,7 @@ fn release(
         check::warn_of_unused(&directory.roster, [defaults].into_iter());
         check::warn_of_own_settings(&directory.roster, defaults);
     }
-    options.review.plan(&Plan::of(directory, &new)?)?;
-    let digest = &new.release.bundle.digest;
+    let notes = ReleaseNotes::of(&directory.roster, &new)?;
     // If the sites have this bundle, only the values are new, and a rollback must undo only those.
     if named.defaults.is_empty() || !directory.roster.is_everywhere(digest) {
         plan.target.clone_from(digest);
@@ -115,8 +115,15 @@ fn release(
     directory
         .roster
         .change_values(&earlier, &named, Some(plan), directory.now)?;
-    options.review.waves(&Waves::of(&directory.roster))?;
-    if options.is_dry_run {
+    let after = Orders::rolled_out(&directory.roster);
+    let changes = Plan::between(directory, &before, &after, Some(&new));
+    if let Some(uses) = &new.uses {
+        unset::refuse(&changes, &before, uses)?;
+    }
+    let review = options.preview.review;
+    review.plan(&changes, Some(&notes))?;
+    review.waves(&Waves::of(&directory.roster))?;
+    if options.preview.is_dry_run {
         return Ok(Released::DryRun);
     }
     new.store(directory)?;

@@ -6,11 +6,12 @@
 use crate::check;
 use crate::directory::{Directory, failed, write_private};
 use crate::members::SiteFiles;
+use crate::plan::{Ordered, Orders, Preview};
 use crate::sharing::{OnConflict, change};
 use serde::{Deserialize, Serialize};
 use skep_base::disk::Durability;
 use skep_console::exit::{self, CliResult};
-use skep_control::sites::{Settings, check_name};
+use skep_control::sites::{KeptSecrets, Settings, check_name};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -27,6 +28,11 @@ struct Kept {
     release: Option<String>,
     #[serde(default)]
     is_pinned: bool,
+    #[serde(default)]
+    kept_secrets: KeptSecrets,
+    /// What its last order had.
+    #[serde(default)]
+    ordered: Option<Ordered>,
 }
 
 /// Removes sites, and returns where their files are kept.
@@ -70,6 +76,8 @@ fn keep_settings(directory: &Directory, name: &str) -> CliResult {
         settings: member.settings.clone(),
         release: member.running().map(str::to_owned),
         is_pinned: member.is_pinned,
+        kept_secrets: member.kept_secrets.clone(),
+        ordered: Ordered::at(&directory.roster, member),
     };
     let dir = directory.site_dir(name);
     skep_console::sys::create_private_dir(&dir).map_err(failed("mkdir", &dir))?;
@@ -89,14 +97,24 @@ pub(crate) fn kept_dir(directory: &Directory, entry: &str) -> Option<PathBuf> {
 }
 
 /// Brings back the sites of these entries of `removed`, and returns their names.
-pub fn undo<'a>(dir: &Path, entries: &'a [String]) -> CliResult<Vec<&'a str>> {
+pub fn undo<'a>(
+    dir: &Path,
+    entries: &'a [String],
+    preview: Preview<'_>,
+) -> CliResult<Vec<&'a str>> {
     change(dir, OnConflict::Merge, |directory| {
-        bring_back(directory, entries)
+        bring_back(directory, entries, preview)
     })
 }
 
-fn bring_back<'a>(directory: &mut Directory, entries: &'a [String]) -> CliResult<Vec<&'a str>> {
+fn bring_back<'a>(
+    directory: &mut Directory,
+    entries: &'a [String],
+    preview: Preview<'_>,
+) -> CliResult<Vec<&'a str>> {
+    let mut before = Orders::present(&directory.roster);
     let mut names = Vec::new();
+    let mut kept_dirs = Vec::new();
     for entry in entries {
         let name = entry.split('.').next().unwrap_or_default();
         check_name(name)?;
@@ -114,6 +132,10 @@ fn bring_back<'a>(directory: &mut Directory, entries: &'a [String]) -> CliResult
         let kept: Kept = serde_json::from_slice(&json)
             .map_err(|error| format!("{}: {error}", path.display()))?;
         directory.roster.add(name, kept.key, kept.settings);
+        directory.member_mut(name)?.kept_secrets = kept.kept_secrets;
+        before
+            .sites
+            .extend(kept.ordered.map(|ordered| (name.to_owned(), ordered)));
         // The site returns as if it had been pinned meanwhile, so that it goes to no older release.
         let releases = &directory.roster.releases;
         let release = kept.release.filter(|digest| releases.contains_key(digest));
@@ -124,7 +146,7 @@ fn bring_back<'a>(directory: &mut Directory, entries: &'a [String]) -> CliResult
             member.upgrade = None;
             member.os = None;
         } else {
-            directory.roster.unpin(name);
+            crate::rollouts::unpin(&mut directory.roster, name, false);
         }
         if kept.is_pinned && release.is_none() {
             exit::warn(&format!(
@@ -134,12 +156,18 @@ fn bring_back<'a>(directory: &mut Directory, entries: &'a [String]) -> CliResult
         }
         // The site has an order that this entry of the roster has not written.
         directory.member_mut(name)?.may_overtake = true;
-        directory.retire_site_dir(name)?;
-        copy_private(&kept_dir, &directory.site_dir(name))?;
         names.push(name);
+        kept_dirs.push(kept_dir);
     }
     check::sites(directory, &names)?;
-    directory.publish()?;
+    preview.show(directory, &before)?;
+    if !preview.is_dry_run {
+        for (name, kept_dir) in names.iter().zip(&kept_dirs) {
+            directory.retire_site_dir(name)?;
+            copy_private(kept_dir, &directory.site_dir(name))?;
+        }
+    }
+    preview.publish(directory)?;
     Ok(names)
 }
 

@@ -2,14 +2,15 @@
 
 use crate::bundles::{NewRelease, store_blob};
 use crate::directory::Directory;
+use crate::plan::{Orders, Plan, Preview};
 use crate::release::Secrecy;
 use crate::sharing::{OnConflict, REFUSE, change};
 use crate::waves::{RolloutOptions, RolloutStatus};
-use crate::{check, jobs, reports};
+use crate::{check, jobs, reports, some_sites};
 use skep_console::exit::{self, CliResult, Exit};
 use skep_control::model::UpgradeSpec;
 use skep_control::model::site::JobState;
-use skep_control::sites::{Kind, Undone};
+use skep_control::sites::{Kind, Rollback, Roster, Undone};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::Path;
@@ -74,20 +75,17 @@ pub struct RolledBack {
 }
 
 /// Undoes the last change: of values or secrets, a release or an upgrade.
-pub fn roll_back(dir: &Path, ignores_windows: bool) -> CliResult<RolledBack> {
+pub fn roll_back(dir: &Path, rollback: Rollback, preview: Preview<'_>) -> CliResult<RolledBack> {
     change(dir, REFUSE, |directory| {
         reports::read_or_warn(directory, None);
         let jobs_before = jobs::snapshot(directory);
         let pinned_values = check::PinnedValues::of(&directory.roster);
-        let undone = directory.roster.roll_back(ignores_windows)?;
+        let before = directory.roster.clone();
+        let undone = directory.roster.roll_back(rollback)?;
         let mut by_release = BTreeMap::new();
         match &undone {
-            Undone::Values(_) => {
-                check::sites(directory, &jobs_before.keys().collect::<Vec<_>>())?;
-                jobs::number_new_values(directory, &jobs_before, ignores_windows)?;
-                directory.publish()?;
-            }
-            Undone::Upgrade(_) | Undone::Os(_) => directory.publish()?,
+            Undone::Values(_) => check::sites(directory, &jobs_before.keys().collect::<Vec<_>>())?,
+            Undone::Upgrade(_) | Undone::Os(_) => {}
             Undone::Release { returning, staying } => {
                 if let Some(sites) = pinned_values.changed_in(&directory.roster) {
                     exit::warn(&format!(
@@ -95,10 +93,17 @@ pub fn roll_back(dir: &Path, ignores_windows: bool) -> CliResult<RolledBack> {
                          them, set them there by name"
                     ));
                 }
-                jobs::warn_of_mounts(directory, &jobs_before);
-                by_release = return_to_earlier(directory, returning, *staying)?;
+                by_release = check_return(directory, returning, *staying)?;
             }
         }
+        preview.show(directory, &Orders::present(&before))?;
+        if let Undone::Values(words) = &undone {
+            if !rollback.gives_old_secrets {
+                refuse_old_secrets(directory, &before, words, preview)?;
+            }
+            jobs::number_new_values(directory, &jobs_before, rollback.ignores_windows)?;
+        }
+        preview.publish(directory)?;
         jobs::warn_of_windows(directory, &jobs_before);
         Ok(RolledBack {
             undone,
@@ -108,9 +113,36 @@ pub fn roll_back(dir: &Path, ignores_windows: bool) -> CliResult<RolledBack> {
     })
 }
 
-/// Publishes the rollback of a release, and returns the sites by the release that they go back to.
-fn return_to_earlier(
-    directory: &mut Directory,
+/// Stops the rollback of a change that has replaced a secret. A dry run only says so.
+fn refuse_old_secrets(
+    directory: &Directory,
+    before: &Roster,
+    change: &str,
+    preview: Preview<'_>,
+) -> CliResult {
+    let revived = directory.roster.revived_secrets(before).into_iter();
+    let revived: Vec<_> = revived
+        .map(|(key, sites)| format!("the replaced secret {key} back to {}", some_sites(&sites)))
+        .collect();
+    if revived.is_empty() {
+        return Ok(());
+    }
+    let reason = format!(
+        "undoing {change} brings {}: give --old-secrets if you want that, or --release to undo only \
+         the last release",
+        revived.join(", and ")
+    );
+    if preview.is_dry_run {
+        exit::warn(&format!("WARNING: {reason}"));
+        Ok(())
+    } else {
+        Err(format!("{reason}. Nothing was changed").into())
+    }
+}
+
+/// Checks the rollback of a release, and returns the sites by the release that they go back to.
+fn check_return(
+    directory: &Directory,
     returning: &[String],
     staying: usize,
 ) -> CliResult<BTreeMap<String, Vec<String>>> {
@@ -121,7 +153,6 @@ fn return_to_earlier(
     }
     // A value that only the earlier release uses may have been removed since.
     check::sites(directory, returning)?;
-    directory.publish()?;
     if staying > 0 {
         exit::warn(&format!(
             "WARNING: {staying} of the sites have had no earlier release, and keep this one"
@@ -143,7 +174,6 @@ pub enum Pin<'a> {
     Present,
     Bundle {
         path: &'a Path,
-        secrecy: Secrecy<'a>,
     },
     /// The site gets what the others have.
     Remove,
@@ -154,6 +184,8 @@ pub struct PinOptions<'a> {
     pub ignores_window: bool,
     /// The order replaces one of a newer copy of the directory.
     pub is_forced: bool,
+    pub secrecy: Secrecy<'a>,
+    pub preview: Preview<'a>,
 }
 
 pub struct PinStatus {
@@ -167,50 +199,89 @@ pub fn pin(dir: &Path, site: &str, options: &PinOptions<'_>) -> CliResult<PinSta
     change(dir, REFUSE, |directory| pin_site(directory, site, options))
 }
 
+/// Returns the release that a site runs, to which a pin without a bundle keeps it.
+fn present_release(directory: &Directory, name: &str) -> CliResult<Option<String>> {
+    let member = directory.member(name)?;
+    // No release reaches a pinned site, so a second pin undoes a change by hand.
+    let state = member.status(Kind::Release).map(|status| status.state);
+    let changed = member
+        .release
+        .as_ref()
+        .filter(|_| member.is_pinned && state == Some(JobState::Changed));
+    let running = member
+        .running()
+        .map(str::to_owned)
+        .or(changed.map(|job| job.target.clone()));
+    Ok(running.filter(|digest| directory.roster.releases.contains_key(digest)))
+}
+
+/// Has a site follow the others, with the newest secrets that it has had.
+pub(crate) fn unpin(roster: &mut Roster, name: &str, gives_old_secrets: bool) {
+    let mut trial = roster.clone();
+    trial.unpin(name);
+    if let Some(job) = trial
+        .sites
+        .get(name)
+        .and_then(|member| member.release.as_ref())
+    {
+        roster.prepare_secrets(&[name.to_owned()], &job.target, gives_old_secrets);
+    }
+    roster.unpin(name);
+}
+
 fn pin_site(
     directory: &mut Directory,
     name: &str,
     options: &PinOptions<'_>,
 ) -> CliResult<PinStatus> {
-    let jobs_before = jobs::snapshot(directory);
     let is_pinned = directory.member(name)?.is_pinned;
-    let is_urgent = options.ignores_window;
+    let before = Orders::present(&directory.roster);
+    let gives_old_secrets = options.secrecy.gives_old_secrets;
+    let pin_to = |roster: &mut Roster, release: Option<&str>| {
+        roster.pin(name, None, false);
+        if let Some(release) = release {
+            roster.prepare_secrets(&[name.to_owned()], release, gives_old_secrets);
+        }
+        roster.pin(name, release, options.ignores_window);
+    };
+    let mut new = None;
     match &options.pin {
         Pin::Remove if !is_pinned => return Err(format!("site {name} is not pinned").into()),
         Pin::Remove => {
-            directory.roster.unpin(name);
+            unpin(&mut directory.roster, name, gives_old_secrets);
             check::sites(directory, &[name])?;
         }
         Pin::Present => {
             reports::read_or_warn(directory, Some(&[name]));
-            let member = directory.member(name)?;
-            // No release reaches a pinned site, so a second pin undoes a change by hand.
-            let state = member.status(Kind::Release).map(|status| status.state);
-            let changed = member
-                .release
-                .as_ref()
-                .filter(|_| is_pinned && state == Some(JobState::Changed));
-            let running = member
-                .running()
-                .map(str::to_owned)
-                .or(changed.map(|job| job.target.clone()));
-            let running = running.filter(|digest| directory.roster.releases.contains_key(digest));
-            directory.roster.pin(name, running.as_deref(), is_urgent);
+            let running = present_release(directory, name)?;
+            pin_to(&mut directory.roster, running.as_deref());
             check::sites(directory, &[name])?;
         }
-        Pin::Bundle { path, secrecy } => {
+        Pin::Bundle { path } => {
             reports::read_or_warn(directory, Some(&[name]));
-            let new = NewRelease::read(directory, path, None, secrecy)?;
-            check::release_at(directory, &new.release, &new.bundle, &[name])?;
-            directory
-                .roster
-                .pin(name, Some(&new.release.bundle.digest), is_urgent);
-            new.store(directory)?;
+            let read = NewRelease::read(directory, path, None, &options.secrecy)?;
+            pin_to(
+                &mut directory.roster,
+                Some(read.release.bundle.digest.as_str()),
+            );
+            check::release_at(directory, &read.release, &read.bundle, &[name])?;
+            new = Some(read);
         }
     }
-    jobs::warn_of_mounts(directory, &jobs_before);
     directory.member_mut(name)?.may_overtake = options.is_forced;
-    directory.publish()?;
+    let mut after = Orders::next(directory);
+    after
+        .sites
+        .retain(|site, ordered| site == name || before.sites.get(site) != Some(&*ordered));
+    let plan = Plan::between(directory, &before, &after, new.as_ref());
+    if let Some(uses) = new.as_ref().and_then(|new| new.uses.as_ref()) {
+        crate::unset::refuse(&plan, &before, uses)?;
+    }
+    options.preview.review.plan(&plan, None)?;
+    if let Some(new) = new.filter(|_| !options.preview.is_dry_run) {
+        new.store(directory)?;
+    }
+    options.preview.publish(directory)?;
     let member = directory.member(name)?;
     let job = member.release.as_ref();
     let release = job.map(|job| directory.roster.name_of(Kind::Release, &job.target));

@@ -3,6 +3,7 @@
 use crate::channel::{self, ChannelOptions};
 use crate::directory::Directory;
 use crate::members::NamedSites;
+use crate::plan::{Orders, Plan, Preview};
 use crate::sharing::{OnConflict, change_with_upload};
 use crate::waves::{self, RolloutOptions, RolloutStatus};
 use crate::{check, jobs, reports, survey};
@@ -41,6 +42,7 @@ pub struct SetOptions<'a> {
     pub accepts_new_card: bool,
     pub channel: ChannelOptions<'a>,
     pub rollout: RolloutOptions<'a>,
+    pub preview: Preview<'a>,
 }
 
 /// Changes settings. Returns the rollout that brings them, unless they apply at once.
@@ -54,7 +56,7 @@ pub fn set(
         options.channel.upload,
         OnConflict::Merge,
         |directory| {
-            refuse_older_settings(directory, changes, options.rollout.is_forced)?;
+            refuse_older_settings(directory, changes, options)?;
             if let Some(url) = options.channel.url {
                 directory.roster.set_url(channel::parse_url("--url", url)?);
             }
@@ -77,15 +79,20 @@ pub fn set(
 fn refuse_older_settings(
     directory: &Directory,
     changes: &Changes<'_>,
-    is_forced: bool,
+    options: &SetOptions<'_>,
 ) -> CliResult {
+    let is_forced = options.rollout.is_forced;
     if !is_forced {
         directory.refuse_outdated()?;
     }
     if let Changes::Sites(named) = changes
         && named.spreadsheet.is_some()
     {
-        directory.refuse_unseen_values(&named.sites, is_forced)?;
+        named.refuse_doubtful(directory)?;
+        // The reminder is given once, and a dry run must not use it up.
+        if !options.preview.is_dry_run {
+            directory.refuse_unseen_values(&named.sites, is_forced)?;
+        }
     }
     Ok(())
 }
@@ -95,6 +102,7 @@ fn change_settings(
     changes: &Changes<'_>,
     options: &SetOptions<'_>,
 ) -> CliResult<Option<RolloutStatus>> {
+    let before = Orders::present(&directory.roster);
     let earlier = directory.roster.earlier_settings();
     let values = apply(directory, changes, options.unset)?;
     let has_values = !values.defaults.is_empty() || !values.own.is_empty();
@@ -133,15 +141,22 @@ fn change_settings(
     if options.rollout.is_forced {
         overtake(directory, &names)?;
     }
+    let has_new_rollout = !is_at_once && directory.roster.rollout != rollout_before;
+    if has_new_rollout {
+        let after = Orders::rolled_out(&directory.roster);
+        let plan = Plan::between(directory, &before, &after, None);
+        options.preview.review.plan(&plan, None)?;
+    } else {
+        options.preview.show(directory, &before)?;
+    }
     let is_urgent = options.rollout.ignores_windows;
     jobs::number_new_values(directory, &jobs_before, is_urgent)?;
     if is_urgent && changes.is_empty() && !has_values {
         hurry(directory, &names)?;
     }
 
-    directory.publish()?;
+    options.preview.publish(directory)?;
     jobs::warn_of_windows(directory, &jobs_before);
-    let has_new_rollout = !is_at_once && directory.roster.rollout != rollout_before;
     Ok(has_new_rollout.then(|| RolloutStatus::of(directory)))
 }
 

@@ -12,7 +12,7 @@ use std::path::Path;
 /// The settings that a flag and a column have the same name for.
 pub const NAMES: [&str; 5] = ["poll", "proxy", "window", "window-length", "zone"];
 /// The largest secret of one site, in bytes. Several fit into an order.
-const SECRET_BYTES_MAX: u64 = 32 << 10;
+pub(crate) const SECRET_BYTES_MAX: u64 = 32 << 10;
 /// The longest value, in bytes. Linux starts no program with a variable of 128 KiB.
 const VALUE_BYTES_MAX: usize = 64 << 10;
 const WINDOW_SECONDS_DEFAULT: u64 = 3600;

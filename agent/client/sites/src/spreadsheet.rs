@@ -1,11 +1,13 @@
 //! Reads sites from a CSV file as a spreadsheet saves it: in UTF-8 or UTF-16, with commas,
 //! semicolons or tabs, and with empty rows and columns.
 //!
-//! The first row names the columns. An empty cell sets nothing.
+//! The first row names the columns. An empty cell sets nothing. A row that looks like no site's is
+//! refused, unless the owner has added a site of that name.
 
+use crate::directory::Directory;
 use crate::settings;
 use csv_core::{ReadFieldResult, ReaderBuilder};
-use skep_console::exit::CliResult;
+use skep_console::exit::{CliResult, Exit};
 use skep_console::files;
 use skep_control::sites::{Settings, check_name};
 use std::collections::BTreeSet;
@@ -17,13 +19,141 @@ const FILE_BYTES_MAX: u64 = 32 << 20;
 const MISTAKES_MAX: usize = 20;
 const NAME_COLUMNS: [&str; 2] = ["name", "site"];
 const DELIMITERS: [u8; 3] = [b',', b';', b'\t'];
+/// What spreadsheets and their users call a row of sums, as far as a site's name can spell it.
+const TOTAL_WORDS: &str = "total totals totale totali totales totaux totais totaal totalt totalen \
+    subtotal subtotals subtotale subtotaal grandtotal eindtotaal sum sums summe summen summa somme \
+    somma suma soma gesamt gesamtsumme gesamtergebnis insgesamt zwischensumme endsumme ergebnis razem \
+    celkem spolu ukupno skupaj toplam osszesen yhteensa ialt kokku itogo jumlah goukei average avg \
+    mittelwert durchschnitt moyenne promedio count anzahl";
+/// These may stand beside such a word, as in `grand-total`.
+const TOTAL_QUALIFIERS: &str =
+    "grand sub sous general generale geral genel all of sites shops stores";
+const NOTE_WORDS: &str = "note notes comment comments remarks legend todo hinweis hinweise notizen \
+    anmerkung anmerkungen remarque remarques nota notas";
+/// The errors of a formula that end in no `!` or `?`.
+const ERRORS: &str = "#N/A #NV #N/D #N/B #N/V #SAKNAS #DIV/0! #DEEL/0! #GETTING_DATA";
 
-/// Returns the names and the settings of the sites.
-pub(crate) fn read(path: &str) -> CliResult<Vec<(String, Settings)>> {
+pub(crate) struct Sheet {
+    /// Their names and their settings.
+    pub(crate) sites: Vec<(String, Settings)>,
+    pub(crate) doubts: Vec<Doubt>,
+}
+
+/// A row that can be read as a site, and is probably none.
+pub(crate) struct Doubt {
+    row: usize,
+    name: String,
+    likeness: &'static str,
+}
+
+/// Refuses those rows of the file `path` whose sites the directory does not have.
+pub(crate) fn refuse_doubtful(path: &str, doubts: &[Doubt], directory: &Directory) -> CliResult {
+    let unknown = doubts
+        .iter()
+        .filter(|doubt| !directory.roster.sites.contains_key(&doubt.name));
+    let lines = unknown.take(MISTAKES_MAX).map(|Doubt { row, name, likeness }| {
+        format!(
+            "{path}: row {row}: {name:?} looks like {likeness}: remove that row. If it is a site, \
+             first run \"skep sites add {} {name}\", and give it its row with \"skep sites set --from\"",
+            directory.name()
+        )
+    });
+    Exit::from_failures(lines.collect())
+}
+
+fn is_among(word: &str, words: &str) -> bool {
+    words
+        .split(' ')
+        .any(|other| other.eq_ignore_ascii_case(word))
+}
+
+fn is_number(text: &str) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+/// Returns what the last of these rows looks like, if that is no site. They begin below the header.
+fn likeness(rows: &[Row], name_column: usize) -> Option<&'static str> {
+    let (row, above) = rows.split_last()?;
+    let name = row.cell(name_column);
+    let parts = || name.split(['-', '_']);
+    let is_part_of_total = |part: &str| {
+        is_among(part, TOTAL_WORDS) || is_among(part, TOTAL_QUALIFIERS) || is_number(part)
+    };
+    let has_only_name = |row: &Row| {
+        row.cells
+            .iter()
+            .filter(|cell| !cell.trim().is_empty())
+            .count()
+            == 1
+    };
+    let is_apart = above
+        .last()
+        .is_some_and(|last| last.number + 1 < row.number);
+    if parts().any(|part| is_among(part, TOTAL_WORDS)) && parts().all(is_part_of_total) {
+        Some("a sum of the other rows")
+    } else if NAME_COLUMNS.contains(&name.to_lowercase().as_str()) {
+        Some("a second row of titles")
+    } else if is_among(name, NOTE_WORDS)
+        || is_apart && has_only_name(row) && !above.iter().all(has_only_name)
+    {
+        Some("a note below the table")
+    } else if above.len() > 1
+        && name.parse() == Ok(above.len())
+        && !above.iter().any(|row| is_number(row.cell(name_column)))
+    {
+        Some("the count of the other rows")
+    } else {
+        None
+    }
+}
+
+/// Refuses what a spreadsheet has saved in place of a cell's value.
+fn check_cell(cell: &str) -> Result<(), String> {
+    let cell = cell.trim();
+    let is_title = |text: &str| {
+        text.chars()
+            .all(|letter| letter.is_uppercase() || "¡¿".contains(letter))
+    };
+    let title = cell
+        .strip_prefix('#')
+        .and_then(|rest| rest.strip_suffix(['!', '?']));
+    let is_error = ERRORS.split(' ').any(|error| error == cell)
+        || title.is_some_and(|title| title.len() > 2 && is_title(title))
+        || cell.len() > 3 && cell.bytes().all(|byte| byte == b'#')
+        || cell
+            .strip_prefix("Err:")
+            .is_some_and(|code| code.len() == 3 && is_number(code));
+    if is_error {
+        return Err(format!(
+            "a cell has the error {cell}: correct it in the spreadsheet"
+        ));
+    }
+    let Some(formula) = cell.strip_prefix('=') else {
+        return Ok(());
+    };
+    // A password may begin with `=` too, so a formula must begin with a function or a cell.
+    let first = formula
+        .split(|letter: char| "(+-*/&:!".contains(letter))
+        .next()
+        .unwrap_or_default();
+    let is_call = formula[first.len()..].starts_with('(') && formula.contains(')');
+    let digits =
+        first.trim_start_matches(|letter: char| letter.is_ascii_uppercase() || letter == '$');
+    let is_reference =
+        (1..=4).contains(&(first.len() - digits.len())) && !digits.is_empty() && is_number(digits);
+    if is_call || is_reference {
+        return Err(
+            "a cell has a formula: save its result, or give such a value with --set".to_owned(),
+        );
+    }
+    Ok(())
+}
+
+pub(crate) fn read(path: &str) -> CliResult<Sheet> {
     let bytes = files::read(path, FILE_BYTES_MAX + 1)?;
     let dir = Path::new(path).parent().unwrap_or(Path::new(""));
     let mistakes = match parse(&bytes, dir) {
-        Ok(sites) => return Ok(sites),
+        Ok(sheet) => return Ok(sheet),
         Err(mistakes) => mistakes.into_iter().take(MISTAKES_MAX),
     };
     let lines = mistakes.map(|mistake| format!("{path}: {mistake}"));
@@ -31,7 +161,7 @@ pub(crate) fn read(path: &str) -> CliResult<Vec<(String, Settings)>> {
 }
 
 /// The files of secrets are relative to `dir`.
-fn parse(bytes: &[u8], dir: &Path) -> Result<Vec<(String, Settings)>, Vec<String>> {
+fn parse(bytes: &[u8], dir: &Path) -> Result<Sheet, Vec<String>> {
     let text = decode(bytes).map_err(|mistake| vec![mistake])?;
     // Excel's own way to name the delimiter.
     let text = match text.split_once('\n') {
@@ -39,19 +169,29 @@ fn parse(bytes: &[u8], dir: &Path) -> Result<Vec<(String, Settings)>, Vec<String
         _ => &text,
     };
     let (rows, name_column) = find_header(text).map_err(|mistake| vec![mistake])?;
-    let mut rows = rows.iter();
-    let header = rows.next().map_or(&[][..], |header| &header.cells);
+    let header = &rows[0].cells;
+    let rows = &rows[1..];
+    let mut doubts = Vec::new();
     let mut sites = Vec::new();
     let mut names = BTreeSet::new();
     let mut mistakes = Vec::new();
-    for Row { number, cells } in rows {
+    for (index, Row { number, cells }) in rows.iter().enumerate() {
         match read_row(header, name_column, cells, dir) {
             Ok((name, _)) if !names.insert(name.to_ascii_lowercase()) => {
                 mistakes.push(format!(
                     "row {number}: an earlier row has the site {name} too"
                 ));
             }
-            Ok(site) => sites.push(site),
+            Ok((name, settings)) => {
+                doubts.extend(
+                    likeness(&rows[..=index], name_column).map(|likeness| Doubt {
+                        row: *number,
+                        name: name.clone(),
+                        likeness,
+                    }),
+                );
+                sites.push((name, settings));
+            }
             Err(mistake) => mistakes.push(format!("row {number}: {mistake}")),
         }
     }
@@ -59,7 +199,7 @@ fn parse(bytes: &[u8], dir: &Path) -> Result<Vec<(String, Settings)>, Vec<String
         mistakes.push("it has no site below its first row".to_owned());
     }
     if mistakes.is_empty() {
-        Ok(sites)
+        Ok(Sheet { sites, doubts })
     } else {
         Err(mistakes)
     }
@@ -125,9 +265,23 @@ fn find_header(text: &str) -> Result<(Vec<Row>, usize), String> {
 }
 
 struct Row {
-    /// Counts from 1. Blank lines have none.
+    /// Counts from 1, as a spreadsheet does.
     number: usize,
     cells: Vec<String>,
+}
+
+impl Row {
+    fn cell(&self, column: usize) -> &str {
+        self.cells.get(column).map_or("", |cell| cell.trim())
+    }
+}
+
+/// Returns the number of blank lines at `start`, where a row has ended. The reader passes over them.
+fn blank_lines(text: &str, start: usize) -> usize {
+    let (before, rest) = text.split_at_checked(start).unwrap_or_default();
+    let breaks = &rest[..rest.len() - rest.trim_start_matches(['\r', '\n']).len()];
+    let ends_earlier_line = before.ends_with('\r') && breaks.starts_with('\n');
+    breaks.matches('\n').count() - usize::from(ends_earlier_line)
 }
 
 /// Returns the rows that are not empty.
@@ -138,6 +292,7 @@ fn split(text: &str, delimiter: u8) -> Vec<Row> {
     let mut length = 0;
     let mut rows = Vec::new();
     let mut cells = Vec::new();
+    let mut number = 1 + blank_lines(text, 0);
     loop {
         let (result, read, written) = reader.read_field(input, &mut cell[length..]);
         input = &input[read..];
@@ -149,9 +304,9 @@ fn split(text: &str, delimiter: u8) -> Vec<Row> {
                 cells.push(String::from_utf8_lossy(&cell[..length]).into_owned());
                 length = 0;
                 if record_end {
-                    let number = rows.len() + 1;
                     let cells = std::mem::take(&mut cells);
                     rows.push(Row { number, cells });
+                    number += 1 + blank_lines(text, text.len() - input.len());
                 }
             }
             ReadFieldResult::OutputFull | ReadFieldResult::End => break,
@@ -168,6 +323,7 @@ fn read_row(
     dir: &Path,
 ) -> Result<(String, Settings), String> {
     let name = cells.get(name_column).map_or("", |name| name.trim());
+    cells.iter().try_for_each(|cell| check_cell(cell))?;
     check_name(name)?;
     let filled = cells
         .iter()
@@ -222,7 +378,44 @@ mod tests {
     use super::*;
 
     fn read(bytes: &[u8]) -> Result<Vec<(String, Settings)>, String> {
-        parse(bytes, Path::new("")).map_err(|mistakes| mistakes.join("\n"))
+        let sheet = parse(bytes, Path::new("")).map_err(|mistakes| mistakes.join("\n"))?;
+        match sheet.doubts.first() {
+            Some(doubt) => Err(format!("row {}: {}", doubt.row, doubt.likeness)),
+            None => Ok(sheet.sites),
+        }
+    }
+
+    #[test]
+    fn a_row_that_is_no_site_is_refused_by_its_number() {
+        for (rows, expected) in [
+            ("Total,5", "row 4: a sum"),
+            ("GESAMT,5", "row 4: a sum"),
+            ("\r\n\r\nGrand_Total,5", "row 6: a sum"),
+            ("total-2026,5", "row 4: a sum"),
+            ("Total:,5", "row 4: \"Total:\" cannot name"),
+            (",5", "row 4: \"\" cannot name"),
+            ("2,5", "row 4: the count"),
+            ("Name,TILLS", "row 4: a second row of titles"),
+            ("Notes,", "row 4: a note"),
+            (",\r\nDraft,", "row 5: a note"),
+            ("\r\nAsk Ann first", "row 5: \"Ask Ann first\" cannot name"),
+            ("#REF!,1", "row 4: a cell has the error #REF!"),
+            ("cork,#N/A", "row 4: a cell has the error"),
+            ("cork,#DIV/0!", "row 4: a cell has the error"),
+            ("cork,#BEZUG!", "row 4: a cell has the error"),
+            ("cork,Err:502", "row 4: a cell has the error"),
+            ("cork,=SUM(B2:B3)", "row 4: a cell has a formula"),
+            ("cork,=$B$2+1", "row 4: a cell has a formula"),
+            (
+                "total-lyon,#FFF\r\ndim-sum,=x9Z\r\n101,\r\n\r\ncork,#A1!",
+                "",
+            ),
+        ] {
+            let text = format!("name,TILLS\r\nayr,2\r\nbath,3\r\n{rows}\r\n");
+            let error = read(text.as_bytes()).err().unwrap_or_default();
+            assert!(error.starts_with(expected), "{rows}: {error}");
+            assert_eq!(error.is_empty(), expected.is_empty(), "{rows}: {error}");
+        }
     }
 
     #[test]

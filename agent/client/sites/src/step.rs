@@ -1,6 +1,7 @@
 //! What cron runs: moves the rollout on, and sends the alerts.
 
 use crate::directory::Directory;
+use crate::plan::{Orders, Plan};
 use crate::reports;
 use crate::sharing::{OnConflict, change};
 use crate::waves::RolloutStatus;
@@ -16,6 +17,8 @@ const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
 /// A step whose roster is stored.
 pub struct Stepped {
     pub rollout: RolloutStatus,
+    /// What changes for the sites that have confirmed a halt.
+    pub plan: Plan,
     pub alerts_sent: usize,
     /// One of the reports that this step has refused.
     pub refused_report: Option<RefusedReport>,
@@ -50,6 +53,18 @@ fn step_change<T>(
     })
 }
 
+/// The command that began a rollout has shown what its waves change.
+fn plan_for_held_sites(directory: &Directory) -> Plan {
+    let sites = &directory.roster.sites;
+    let is_held = |name: &String| sites[name].release.as_ref().is_some_and(|job| job.is_held);
+    if !sites.keys().any(is_held) {
+        return Plan::default();
+    }
+    let mut after = Orders::next(directory);
+    after.sites.retain(|name, _| is_held(name));
+    Plan::between(directory, &Orders::present(&directory.roster), &after, None)
+}
+
 /// Reads the reports, opens the next wave or halts, and sends the alerts.
 pub fn step(dir: &Path) -> CliResult<Stepped> {
     let (mut stepped, alerts) = step_change(dir, |directory| {
@@ -67,8 +82,10 @@ pub fn step(dir: &Path) -> CliResult<Stepped> {
                 .note_alerts(&command_line(&[&fleet]), directory.now);
         }
         let notices = directory.roster.alerts.claim(directory.now);
+        let plan = plan_for_held_sites(directory);
         directory.publish()?;
         let stepped = Stepped {
+            plan,
             rollout: RolloutStatus::of(directory),
             alerts_sent: 0,
             refused_report: refused_report(directory).filter(|_| read.is_ok()),

@@ -101,7 +101,7 @@ impl<'a> Site<'a> {
     }
 
     /// Returns whether the site matches one filter.
-    fn has(&self, key: &str, value: &str) -> bool {
+    pub(crate) fn has(&self, key: &str, value: &str) -> bool {
         match key {
             "name" => self.name.contains(value),
             "state" => self.standing.state.as_str() == value,

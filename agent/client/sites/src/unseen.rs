@@ -98,7 +98,7 @@ impl Directory {
              and its env files up to date",
             self.name()
         );
-        if options.is_dry_run {
+        if options.preview.is_dry_run {
             exit::warn(&format!("WARNING: {reminder}"));
             return Ok(());
         }

@@ -9,6 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use skep_control::compose::{
     self, BundleSettings, FILE_BYTES_MAX, File, Loaded, NewFile, Specs, Stack, Surroundings,
+    VariableUses,
 };
 use skep_control::model::FileKind;
 use skep_types::stack::SealedSecrets;
@@ -19,6 +20,8 @@ use std::path::Path;
 pub const ANY_NAME: &str = "STACK";
 /// Label on a config whose binary content is stored as base64.
 const BASE64_LABEL: &str = "skep.bundle.base64";
+/// Begins the comment that has the variables which the project has read, as JSON in base64.
+const USES_COMMENT: &str = "# Variables: ";
 
 pub struct StackFile {
     loaded: Loaded,
@@ -270,6 +273,24 @@ pub fn print(stack: &Stack, settings: &BundleSettings, specs: &Specs) -> Result<
             "a bundle would change {object}: use \"stack deploy\", and report this as a bug in skep"
         )),
     }
+}
+
+/// Returns the text with a record of its project's variables, if it has any and there is room.
+pub fn with_uses(text: String, uses: &VariableUses) -> String {
+    let record = STANDARD.encode(serde_json::to_vec(uses).unwrap_or_default());
+    let recorded = format!("{USES_COMMENT}{record}\n{text}");
+    if uses.iter().next().is_none() || recorded.len() > FILE_BYTES_MAX {
+        text
+    } else {
+        recorded
+    }
+}
+
+/// Reads what [`with_uses`] has recorded.
+pub fn recorded_uses(text: &[u8]) -> Option<VariableUses> {
+    let rest = text.strip_prefix(USES_COMMENT.as_bytes())?;
+    let record = rest.split(|byte| *byte == b'\n').next()?;
+    serde_json::from_slice(&STANDARD.decode(record).ok()?).ok()
 }
 
 /// Inlines a config's content into the stack file. Binary content is base64-encoded.

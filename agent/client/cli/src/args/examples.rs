@@ -28,6 +28,8 @@ skep sites set shops --all PORT=8080 --waves ring=test,100%
 skep sites release shops --waves ring=test,10%,100% --soak 1h --max-failures 2
 skep sites release shops shop.7.skep
 skep sites run shops berlin -- service logs --tail 100 shop_web
+skep sites run shops --filter label=ring=test --wait -- compose restart web
+skep sites rollback shops --release --dry-run
 skep sites run --withdraw shops berlin
 skep sites ls shops --filter trouble=true --filter state!=silent
 skep sites ls shops berlin --doctor

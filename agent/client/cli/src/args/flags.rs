@@ -38,6 +38,7 @@ pub(crate) enum FlagOrder {
 #[derive(Debug, Default)]
 pub(crate) struct Flags {
     values: BTreeMap<&'static str, Vec<String>>,
+    count_after_dashes: Option<usize>,
 }
 
 #[derive(Debug)]
@@ -133,7 +134,11 @@ pub(crate) fn parse(
     let matches = parser(table, order)
         .try_get_matches_from(args)
         .map_err(|e| to_flag_error(&e, table, args))?;
-    let mut flags = Flags::default();
+    let dashes = args.iter().position(|arg| arg == "--");
+    let mut flags = Flags {
+        count_after_dashes: dashes.map(|index| args.len() - index - 1),
+        ..Flags::default()
+    };
     for flag in table {
         let values: Vec<String> = matches
             .get_many::<String>(flag.long)
@@ -257,6 +262,11 @@ impl Flags {
         for (long, values) in earlier.values {
             self.values.entry(long).or_default().splice(..0, values);
         }
+    }
+
+    /// Returns how many arguments follow the first `--`, if there is one.
+    pub(crate) fn count_after_dashes(&self) -> Option<usize> {
+        self.count_after_dashes
     }
 
     /// Whether no flag was given at all.

@@ -83,12 +83,15 @@ pub fn create(client: &Client, options: &CreateOptions<'_>) -> CliResult {
     let (mut project, settings) = load_project(options, base.as_ref())?;
     project.check_output(output.as_ref())?;
     let packed = pack_project(options, &mut project)?;
-    let contents = Contents::read(&project, &settings, options.has_secrets)?;
+    let mut contents = Contents::read(&project, &settings, options.has_secrets)?;
     // `sites release` checks such a stack, with each site's values.
     if !is_open(&contents.stack_file) {
         check::offline(contents.specs)?;
     }
     project.name_public_values(&contents.stack_file, "give passwords as secrets");
+    // By this, `sites release` tells a variable that was not set from one that was set to be empty.
+    contents.stack_file =
+        skep_bundle::stack_file::with_uses(contents.stack_file, &project.variable_uses());
     let secrets = if contents.secrets.is_empty() {
         None
     } else {

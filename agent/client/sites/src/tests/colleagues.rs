@@ -155,7 +155,12 @@ fn a_new_key_locks_out_the_old_one_and_withdraws_its_commands() {
     owner.release(1).unwrap();
     owner.report(&server, "berlin", JobState::Running);
     let former_colleague = owner.colleague();
-    requests::request_command(&former_colleague.dir, "berlin", &["ps".to_owned()]).unwrap();
+    let command = requests::SiteCommand {
+        args: vec!["ps".to_owned()],
+        project_index: None,
+    };
+    let everywhere = requests::Selection::default();
+    requests::request_command(&former_colleague.dir, &everywhere, &command).unwrap();
     let file = owner.dir.join("recovery.key");
     let recovery = skep_project::keys::read_secret_key(file.to_str().unwrap()).unwrap();
     let rekeyed = channel::rekey(&owner.dir, &recovery).unwrap();

@@ -19,9 +19,12 @@ fn a_removed_site_comes_back_with_its_keys_and_a_new_one_gets_others() {
 
     owner.add("berlin").unwrap();
     assert_ne!(owner.enrolment("berlin").key, key);
-    assert_fails(removal::undo(&owner.dir, &berlin), "no removal to undo");
+    assert_fails(
+        removal::undo(&owner.dir, &berlin, owner.preview()),
+        "no removal to undo",
+    );
     removal::remove(&owner.dir, &berlin).unwrap();
-    removal::undo(&owner.dir, &["berlin.1".to_owned()]).unwrap();
+    removal::undo(&owner.dir, &["berlin.1".to_owned()], owner.preview()).unwrap();
     assert_eq!(owner.enrolment("berlin").key, key);
     assert_eq!(
         owner.roster().sites["berlin"].settings.values["CITY"],

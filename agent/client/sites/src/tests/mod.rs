@@ -3,6 +3,7 @@
 mod colleagues;
 mod members;
 mod owner;
+mod plans;
 mod probe;
 mod releases;
 mod reports;

@@ -4,9 +4,9 @@ use super::webdav::{Files, WebDav};
 use crate::channel::{self, ChannelOptions};
 use crate::directory::Directory;
 use crate::members::{self, NamedSites, SiteFiles};
-use crate::plan::{Plan, ServicePlan};
+use crate::plan::{Plan, Preview, ReleaseNotes, Review};
 use crate::project::ProjectOptions;
-use crate::release::{self, ReleaseOptions, Released, Review, Secrecy};
+use crate::release::{self, ReleaseOptions, Released, Secrecy};
 use crate::set::{self, Changes, SetOptions};
 use crate::waves::{RolloutOptions, RolloutStatus, Waves};
 use skep_client::Client;
@@ -23,14 +23,14 @@ pub(super) struct Owner {
     home: tempfile::TempDir,
     /// The sites' directory.
     pub(super) dir: PathBuf,
-    /// What the plan of the last release has shown.
-    pub(super) planned: RefCell<Vec<ServicePlan>>,
+    /// What the last plan has shown.
+    pub(super) planned: RefCell<Plan>,
     reports_written: Cell<u64>,
 }
 
 impl Review for Owner {
-    fn plan(&self, plan: &Plan<'_>) -> CliResult {
-        self.planned.replace(plan.services.clone());
+    fn plan(&self, plan: &Plan, _release: Option<&ReleaseNotes<'_>>) -> CliResult {
+        self.planned.replace(plan.clone());
         Ok(())
     }
 
@@ -148,13 +148,19 @@ impl Owner {
         stepped.failure.map_or(Ok(stepped.rollout), Err)
     }
 
+    pub(super) fn preview(&self) -> Preview<'_> {
+        Preview {
+            review: self,
+            is_dry_run: false,
+        }
+    }
+
     pub(super) fn options(&self) -> ReleaseOptions<'_> {
         ReleaseOptions {
             defaults: Settings::default(),
             rollout: RolloutOptions::default(),
             secrecy: Secrecy::default(),
-            is_dry_run: false,
-            review: self,
+            preview: self.preview(),
         }
     }
 

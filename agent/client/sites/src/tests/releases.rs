@@ -5,11 +5,11 @@ use super::owner::{Owner, files_in, value};
 use super::webdav::{PASSWORD, WebDav};
 use crate::members::{self, NamedSites};
 use crate::plan::ServiceChange;
-use crate::release::release_bundle;
+use crate::release::{Secrecy, release_bundle};
 use crate::rollouts::{self, Pin, PinOptions};
 use crate::set::{self, Changes, SetOptions};
 use skep_control::model::site::JobState;
-use skep_control::sites::Settings;
+use skep_control::sites::{Rollback, Settings};
 
 const SITES: [&str; 2] = ["berlin", "paris"];
 
@@ -45,7 +45,8 @@ fn a_failure_halts_the_rollout_and_a_rollback_undoes_it() {
     owner.release_in_waves(2, "0");
     owner.report(&server, "berlin", JobState::Failed);
     assert!(owner.step().unwrap().is_halted);
-    let rolled_back = rollouts::roll_back(&owner.dir, false).unwrap();
+    let rolled_back =
+        rollouts::roll_back(&owner.dir, Rollback::default(), owner.preview()).unwrap();
     assert_eq!(rolled_back.returning["shop.1.skep"], ["berlin"]);
     for site in SITES {
         assert_eq!(owner.ordered_release(site), "shop.1.skep");
@@ -61,6 +62,8 @@ fn a_pinned_site_gets_a_release_only_when_its_pin_is_removed() {
             pin,
             ignores_window: false,
             is_forced: false,
+            secrecy: Secrecy::default(),
+            preview: owner.preview(),
         };
         rollouts::pin(&owner.dir, "paris", &options)
     };
@@ -91,7 +94,7 @@ fn a_value_reaches_an_order_only_if_the_site_could_deploy_it() {
     assert!(files_in(&owner.dir, ".") == before);
     owner.set("berlin", &value("PORT", "81")).unwrap();
     assert_eq!(port(), "81");
-    rollouts::roll_back(&owner.dir, false).unwrap();
+    rollouts::roll_back(&owner.dir, Rollback::default(), owner.preview()).unwrap();
     assert_eq!(port(), "80");
 }
 
@@ -104,10 +107,10 @@ fn a_dry_run_plans_each_service_and_changes_no_file() {
     let mut options = owner.options();
     owner.release_project(old, &options).unwrap();
     let before = files_in(&owner.dir, ".");
-    options.is_dry_run = true;
+    options.preview.is_dry_run = true;
     owner.release_project(new, &options).unwrap();
     assert!(files_in(&owner.dir, ".") == before);
-    let planned = owner.planned.take();
+    let planned = owner.planned.take().groups.remove(0).change.services;
     let changes: Vec<_> = planned
         .iter()
         .map(|service| (service.name.as_str(), service.change))

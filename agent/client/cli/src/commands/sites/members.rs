@@ -1,5 +1,6 @@
 //! `sites init`, `add`, `rm`, `pull`, `join`, `leave` and `rekey`.
 
+use super::plan::{PrintedReview, print_dry_run};
 use super::{dir, settings};
 use crate::args::command::Invocation;
 use skep_console::exit::{self, CliResult};
@@ -51,8 +52,18 @@ pub(super) fn add(inv: &Invocation) -> CliResult {
 }
 
 pub(super) fn remove(inv: &Invocation) -> CliResult {
+    let review = PrintedReview::of(inv);
+    let preview = review.preview();
+    if preview.is_dry_run && !inv.flags.bool("undo") {
+        return Err("--dry-run is for --undo: a removed site keeps what it runs"
+            .to_owned()
+            .into());
+    }
     if inv.flags.bool("undo") {
-        let names = removal::undo(dir(inv), &inv.operands[1..])?;
+        let names = removal::undo(dir(inv), &inv.operands[1..], preview)?;
+        if preview.is_dry_run {
+            return print_dry_run();
+        }
         return exit::print_line(&format!(
             "Brought back {}. Each follows the others, unless it was pinned.",
             some_sites(&names)

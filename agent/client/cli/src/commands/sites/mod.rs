@@ -7,6 +7,7 @@ mod plan;
 mod release;
 mod rollouts;
 mod run;
+mod runnable;
 mod set;
 mod settings;
 
@@ -14,6 +15,9 @@ use crate::args::command::{Arity, Command, Invocation};
 use std::path::Path;
 
 const NOW_FLAG: &str = ". now bool Do not wait for the sites' update windows";
+const DRY_RUN_FLAG: &str = ". dry-run bool Print the plan, and change nothing";
+const OLD_SECRETS_FLAG: &str =
+    ". old-secrets bool Also bring back the secrets that have been replaced since";
 const PASSPHRASE_FLAG: &str =
     ". passphrase-file string Read the passphrase of the bundle's own secrets from here";
 const CHANNEL_FLAGS: &str = "\
@@ -62,6 +66,7 @@ pub(super) const COMMANDS: &[Command] = &[
             CHANNEL_FLAGS,
             WAVE_FLAGS,
             NOW_FLAG,
+            DRY_RUN_FLAG,
             FORCE_FLAG,
             settings::SITE_FLAGS,
             settings::POLL_FLAGS,
@@ -73,7 +78,7 @@ pub(super) const COMMANDS: &[Command] = &[
         "[OPTIONS] DIR SITE [SITE...]",
         "Write no more orders for sites. They keep running",
         Arity::AtLeast(2),
-        &[". undo bool Bring back sites that this directory has removed, with their keys and values"],
+        &[". undo bool Bring back sites that this directory has removed, with their keys and values", DRY_RUN_FLAG],
         members::remove,
     ),
     Command::new(
@@ -108,10 +113,11 @@ pub(super) const COMMANDS: &[Command] = &[
         &[
             WAVE_FLAGS,
             NOW_FLAG,
+            DRY_RUN_FLAG,
             "\
-. dry-run bool Print the plan, and change nothing
 . set list Change a default value together with the release (NAME=VALUE)
 . secret list Change a default secret together with the release (NAME=FILE)",
+            OLD_SECRETS_FLAG,
             release::PROJECT_FLAGS,
             PASSPHRASE_FLAG,
             PUBLIC_FLAG,
@@ -148,7 +154,12 @@ pub(super) const COMMANDS: &[Command] = &[
         "[OPTIONS] DIR",
         "Undo the last change: of values or secrets, a release or an upgrade",
         Arity::Exactly(1),
-        &[NOW_FLAG],
+        &[
+            ". release bool Undo the last release, and keep the values and secrets that were set after it",
+            OLD_SECRETS_FLAG,
+            DRY_RUN_FLAG,
+            NOW_FLAG,
+        ],
         rollouts::roll_back,
     ),
     Command::new(
@@ -158,6 +169,8 @@ pub(super) const COMMANDS: &[Command] = &[
         Arity::Between(2, 3),
         &[
             ". remove bool Remove the pin: the site gets what the others have",
+            OLD_SECRETS_FLAG,
+            DRY_RUN_FLAG,
             NOW_FLAG,
             PASSPHRASE_FLAG,
             PUBLIC_FLAG,
@@ -167,10 +180,14 @@ pub(super) const COMMANDS: &[Command] = &[
     ),
     Command::new(
         &["sites run"],
-        "[OPTIONS] DIR SITE -- COMMAND [ARG...]",
-        "Have a site run one command of skep, at most once",
-        Arity::AtLeast(2),
-        &[". withdraw bool Withdraw the commands that the site has not begun"],
+        "[OPTIONS] DIR [SITE...] -- COMMAND [ARG...]",
+        "Have sites run one command of skep, at most once",
+        Arity::AtLeast(1),
+        &["\
+. all bool Run it at every site
+f filter list Run it at the sites that \"sites ls\" lists with this filter
+. wait bool Print each site's result as it arrives, and exit with 1 unless all have succeeded
+. withdraw bool Withdraw the commands that the sites have not begun"],
         run::run,
     ),
     Command::new(

@@ -1,11 +1,11 @@
 //! `sites release`.
 
-use super::plan::PrintedReview;
+use super::plan::{PrintedReview, print_dry_run};
 use super::rollouts::print_rollout;
 use super::{dir, settings};
 use crate::args::command::Invocation;
 use crate::opts;
-use skep_console::exit::{self, CliResult};
+use skep_console::exit::CliResult;
 use skep_control::sites::Settings;
 use skep_deploy::sources::SourceOptions;
 use skep_sites::project::ProjectOptions;
@@ -25,7 +25,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let mut defaults = Settings::default();
     settings::add_values_and_secrets(&mut defaults, flags)?;
-    let is_dry_run = flags.bool("dry-run");
+    let review = PrintedReview::of(inv);
     let options = ReleaseOptions {
         defaults,
         rollout: RolloutOptions {
@@ -33,11 +33,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
             ..settings::rollout_options(flags)
         },
         secrecy: settings::secrecy(flags),
-        is_dry_run,
-        review: &PrintedReview {
-            dir: dir(inv),
-            may_prompt: !is_dry_run,
-        },
+        preview: review.preview(),
     };
     let released = if let Some(bundle) = inv.operands.get(1) {
         let mut project_flags = PROJECT_FLAGS
@@ -54,7 +50,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         release::release_project(&inv.client, dir(inv), &project_from_flags(inv)?, &options)?
     };
     match released {
-        Released::DryRun => exit::print_line("This was a dry run, so nothing was changed."),
+        Released::DryRun => print_dry_run(),
         Released::Begun(rollout) => print_rollout(&rollout),
     }
 }

@@ -1,11 +1,13 @@
 //! `sites upgrade`, `step`, `halt`, `rollback` and `pin`.
 
+use super::plan::{PrintedReview, print_dry_run};
 use super::{dir, settings};
 use crate::args::command::Invocation;
 use crate::opts;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::text::printable;
-use skep_control::sites::Undone;
+use skep_control::sites::{Rollback, Undone};
+use skep_sites::plan::Review as _;
 use skep_sites::rollouts::{self, Pin, PinOptions};
 use skep_sites::some_sites;
 use skep_sites::waves::RolloutStatus;
@@ -25,6 +27,7 @@ pub(super) fn upgrade(inv: &Invocation) -> CliResult {
 
 pub(super) fn step(inv: &Invocation) -> CliResult {
     let stepped = skep_sites::step::step(dir(inv))?;
+    PrintedReview::of(inv).plan(&stepped.plan, None)?;
     print_rollout(&stepped.rollout)?;
     if let Some(report) = &stepped.refused_report {
         exit::warn(&format!(
@@ -50,7 +53,23 @@ pub(super) fn halt(inv: &Invocation) -> CliResult {
 }
 
 pub(super) fn roll_back(inv: &Invocation) -> CliResult {
-    let rolled_back = rollouts::roll_back(dir(inv), inv.flags.bool("now"))?;
+    let rollback = Rollback {
+        is_of_release: inv.flags.bool("release"),
+        gives_old_secrets: inv.flags.bool("old-secrets"),
+        ignores_windows: inv.flags.bool("now"),
+    };
+    let review = PrintedReview::of(inv);
+    let rolled_back = rollouts::roll_back(dir(inv), rollback, review.preview())?;
+    if inv.flags.bool("dry-run") {
+        let words = match &rolled_back.undone {
+            Undone::Values(words) => words.as_str(),
+            Undone::Upgrade(_) => "the upgrade, at the sites that do not run it yet",
+            Undone::Os(_) => "the OS release, at the sites that do not have it yet",
+            Undone::Release { .. } => "the last release",
+        };
+        exit::print_line(&format!("A rollback would undo {words}."))?;
+        return print_dry_run();
+    }
     match &rolled_back.undone {
         Undone::Values(words) => exit::print_line(&format!(
             "Undid {words}. Each site keeps its release. Another rollback undoes the change before it."
@@ -85,19 +104,22 @@ pub(super) fn pin(inv: &Invocation) -> CliResult {
     let site = &inv.operands[1];
     let pin = match inv.operands.get(2).map(Path::new) {
         Some(_) if flags.bool("remove") => return Err(Exit::failure("--remove takes no bundle")),
-        Some(path) => Pin::Bundle {
-            path,
-            secrecy: settings::secrecy(flags),
-        },
+        Some(path) => Pin::Bundle { path },
         None if flags.bool("remove") => Pin::Remove,
         None => Pin::Present,
     };
+    let review = PrintedReview::of(inv);
     let options = PinOptions {
         pin,
+        secrecy: settings::secrecy(flags),
+        preview: review.preview(),
         ignores_window: flags.bool("now"),
         is_forced: flags.bool("force"),
     };
     let status = rollouts::pin(dir(inv), site, &options)?;
+    if options.preview.is_dry_run {
+        return print_dry_run();
+    }
     let release = status.release.as_deref().unwrap_or("no release");
     if status.is_pinned {
         exit::print_line(&format!("Site {site} is pinned to {release}."))

@@ -1,111 +1,20 @@
-//! `sites run`: has a site's leader run one command of the client.
+//! `sites run`: has the sites' leaders run one command of the client.
 
-use super::dir;
-use crate::args::command::{Command, CommandTable, Invocation};
-use crate::args::flags::{self, FlagOrder, ParsedArgs};
-use crate::args::global;
+use super::{dir, runnable};
+use crate::args::command::Invocation;
 use skep_console::exit::{self, CliResult, Exit};
+use skep_console::text::printable;
 use skep_control::sites::command_line;
-use skep_sites::requests;
+use skep_sites::filter::Filter;
+use skep_sites::requests::{self, Selection};
+use skep_sites::results::{self, SiteResult};
+use skep_sites::some_sites;
 use std::io::Read as _;
 use std::path::Path;
 use std::time::Duration;
 
 /// A pipe that has not ended after this long counts as input. Its writer may be slow.
 const INPUT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The longest command line, in bytes. Those of all waiting commands fit an order.
-const ARGS_BYTES_MAX: usize = 8 << 10;
-/// These never end, need a terminal or this computer's files, or would cut the site off for good.
-const LOCAL_COMMANDS: [&str; 9] = [
-    "attach",
-    "card",
-    "node shell",
-    "proxy",
-    "swarm leave",
-    "system dial-stdio",
-    "ui",
-    "up",
-    "use",
-];
-
-fn parse(table: &[flags::Flag], args: &[String], order: FlagOrder) -> CliResult<ParsedArgs> {
-    let parsed = flags::parse(table, args, order, crate::opts::check);
-    Ok(parsed.map_err(|error| format!("the command for the site: {}", error.message))?)
-}
-
-/// A mistake that only the site would find costs a poll interval, so this finds what it can.
-fn check_args(commands: &CommandTable, args: &[String]) -> CliResult<Vec<String>> {
-    let mut args = args
-        .strip_prefix(&["skep".to_owned()])
-        .unwrap_or(args)
-        .to_vec();
-    if args.iter().map(String::len).sum::<usize>() > ARGS_BYTES_MAX {
-        return Err(format!(
-            "the command has more than {ARGS_BYTES_MAX} bytes: put a script into the release"
-        )
-        .into());
-    }
-    let top = parse(&global::top_table(), &args, FlagOrder::FlagsFirst)?;
-    let mut words = top.operands;
-    let Some(first) = words.first().cloned() else {
-        return Err(Exit::failure("name a command after --, as in: -- node ls"));
-    };
-    if let Some(own) = commands.flags_of_group(&first) {
-        let parsed = parse(
-            &global::command_table(&[own]),
-            &words[1..],
-            FlagOrder::FlagsFirst,
-        )?;
-        words = [vec![first], parsed.operands].concat();
-    }
-    let (command, used) = commands.find(&words).ok_or_else(|| {
-        format!(
-            "skep has no command {:?}: a site runs only those, and no shell. \"exec\" runs a program in a container",
-            words[..words.len().min(2)].join(" ")
-        )
-    })?;
-    let name = words[..used].join(" ");
-    if is_local(command) {
-        return Err(
-            format!("\"skep {name}\" does not work through an order: run it at the site").into(),
-        );
-    }
-    let order = if command.flags_end_at_operand {
-        FlagOrder::FlagsFirst
-    } else {
-        FlagOrder::Mixed
-    };
-    let own = parse(&global::command_table(command.flags), &words[used..], order)?;
-    if let Some(mistake) = command.arity.check(own.operands.len()) {
-        return Err(format!("\"skep {name}\" {mistake}").into());
-    }
-    if top.flags.changed("host") || own.flags.changed("late-host") {
-        return Err(Exit::failure(
-            "the command runs at the site's leader, and takes no -H: --node names a board",
-        ));
-    }
-    // With an empty input, `cat >FILE` would empty that file and succeed.
-    let attaches_by_default = ["compose exec", "compose run"].contains(&name.as_str());
-    let reads_input = own.flags.bool_or("interactive", attaches_by_default);
-    if !command.flags_end_at_operand && own.operands.iter().any(|operand| operand == "-") {
-        return Err(Exit::failure(
-            "standard input does not reach a site, so - is no file there: put the file into a release or a secret",
-        ));
-    }
-    if reads_input && has_input() {
-        return Err(Exit::failure(
-            "standard input does not reach a site: put the file into a release or a secret. If the \
-             command needs no input, add </dev/null",
-        ));
-    }
-    // Without an answer to its question, it would do nothing and exit with 0.
-    let mut rows = command.flags.iter().flat_map(|block| block.lines());
-    let confirms = rows.any(|row| row.contains(" force bool Do not "));
-    if confirms && !own.flags.changed("force") {
-        args.push("--force".to_owned());
-    }
-    Ok(args)
-}
 
 /// Returns whether a file or a pipe gives this client any input, or may still do so.
 fn has_input() -> bool {
@@ -117,35 +26,76 @@ fn has_input() -> bool {
     count.recv_timeout(INPUT_TIMEOUT) != Ok(0)
 }
 
-fn is_local(command: &Command) -> bool {
-    let mut names = command.names.iter();
-    names.any(|name| name.starts_with("sites ") || LOCAL_COMMANDS.contains(name))
-}
-
 pub(super) fn run(inv: &Invocation) -> CliResult {
-    let site = inv.operands[1].as_str();
-    let words = &inv.operands[2..];
-    if inv.flags.bool("withdraw") {
+    let flags = &inv.flags;
+    let operands = &inv.operands[1..];
+    let filter = Filter::parse(flags.list("filter"))?;
+    let is_chosen_by_flag = flags.bool("all") || !filter.is_empty();
+    let count = match flags.count_after_dashes() {
+        Some(words) if words <= operands.len() => operands.len() - words,
+        _ if flags.bool("withdraw") => operands.len(),
+        _ => usize::from(!is_chosen_by_flag).min(operands.len()),
+    };
+    let (names, words) = operands.split_at(count);
+    if names.is_empty() && !is_chosen_by_flag {
+        return Err(Exit::failure(
+            "name a site before --, or give --all or --filter",
+        ));
+    }
+    if !names.is_empty() && flags.bool("all") {
+        return Err(Exit::failure("--all is for every site: name none with it"));
+    }
+    let selection = Selection { names, filter };
+    if flags.bool("withdraw") {
         if !words.is_empty() {
             return Err(Exit::failure(
                 "--withdraw takes no command: it withdraws all that wait",
             ));
         }
-        return withdraw(dir(inv), site);
+        return withdraw(dir(inv), &selection);
     }
-    requests::request_command(dir(inv), site, &check_args(inv.commands, words)?)?;
-    exit::print_line(&format!(
-        "After the site's next poll, \"skep sites ls {} {site}\" shows the output.",
-        dir(inv).display()
-    ))
+    let command = runnable::check(inv.commands, words, has_input)?;
+    let requested = requests::request_command(dir(inv), &selection, &command)?;
+    let mut failures = requested.refusals;
+    let sites: Vec<_> = requested.ids.keys().map(String::as_str).collect();
+    let path = dir(inv).display();
+    match sites[..] {
+        [] => {}
+        _ if flags.bool("wait") => {
+            let failed = results::wait(dir(inv), &requested.ids, print_result)?;
+            if !failed.is_empty() {
+                failures.push(format!(
+                    "the command has not succeeded at {}",
+                    some_sites(&failed)
+                ));
+            }
+        }
+        [site] => exit::print_line(&format!(
+            "After the site's next poll, \"skep sites ls {path} {site}\" shows the output."
+        ))?,
+        _ => exit::print_line(&format!(
+            "The command waits for {}. After a site's next poll, \"skep sites ls {path} SITE\" shows its output.",
+            some_sites(&sites)
+        ))?,
+    }
+    Exit::from_failures(failures)
 }
 
-fn withdraw(dir: &Path, site: &str) -> CliResult {
-    for command in requests::withdraw_commands(dir, site)? {
-        exit::print_line(&format!("Withdrawn: skep {}", command_line(&command.args)))?;
+fn print_result(result: &SiteResult<'_>) -> CliResult {
+    let mut text = format!("Site {}: the command {}.\n", result.site, result.outcome);
+    text.extend(result.output.lines().map(|line| format!("  {line}\n")));
+    exit::print(&printable(&text))
+}
+
+fn withdraw(dir: &Path, selection: &Selection<'_>) -> CliResult {
+    for (site, commands) in requests::withdraw_commands(dir, selection)? {
+        for command in commands {
+            let words = command_line(&command.args);
+            exit::print_line(&format!("Withdrawn from site {site}: skep {words}"))?;
+        }
     }
     exit::print_line(&format!(
-        "The site may have begun since its last report. After its next, \"skep sites ls {} {site}\" shows that.",
+        "A site may have begun since its last report. After its next, \"skep sites ls {} SITE\" shows that.",
         dir.display()
     ))
 }

@@ -1,5 +1,6 @@
 //! `sites set`.
 
+use super::plan::{PrintedReview, print_dry_run};
 use super::rollouts::print_rollout;
 use super::{dir, settings};
 use crate::args::command::Invocation;
@@ -15,7 +16,14 @@ const ACTION_FLAGS: [&str; 4] = ["unset", "accept-new-card", "force", "now"];
 
 pub(super) fn run(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
+    if let Some(flag) = CHANNEL_FLAGS.into_iter().find(|flag| flags.changed(flag))
+        && flags.bool("dry-run")
+    {
+        return Err(format!("--{flag} has no dry run: leave one out").into());
+    }
+    let review = PrintedReview::of(inv);
     let options = SetOptions {
+        preview: review.preview(),
         unset: flags.list("unset"),
         accepts_new_card: flags.bool("accept-new-card"),
         channel: settings::channel_options(flags),
@@ -25,6 +33,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         },
     };
     match set::set(dir(inv), &changes_from_flags(inv)?, &options)? {
+        _ if options.preview.is_dry_run => print_dry_run(),
         Some(rollout) => print_rollout(&rollout),
         None => Ok(()),
     }

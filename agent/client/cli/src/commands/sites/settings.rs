@@ -89,10 +89,11 @@ pub(super) fn rollout_options(flags: &Flags) -> RolloutOptions<'_> {
     }
 }
 
-/// Reads `--public` and `--passphrase-file`.
+/// Reads `--public`, `--passphrase-file` and `--old-secrets`.
 pub(super) fn secrecy(flags: &Flags) -> Secrecy<'_> {
     Secrecy {
         public: flags.list("public"),
         passphrase: crate::opts::passphrase::source(flags),
+        gives_old_secrets: flags.bool("old-secrets"),
     }
 }

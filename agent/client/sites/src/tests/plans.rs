@@ -1,0 +1,254 @@
+//! A command names what it changes, loses no value unasked, and revives no secret.
+
+use super::assert_fails;
+use super::owner::{Owner, files_in, value};
+use super::webdav::WebDav;
+use crate::members::{self, NamedSites};
+use crate::plan::Preview;
+use crate::release::Secrecy;
+use crate::rollouts::{self, Pin, PinOptions};
+use crate::{removal, settings};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use skep_console::exit::CliResult;
+use skep_control::model::site::JobState;
+use skep_control::sites::{Rollback, Settings};
+
+const WITH_TOKEN: &str =
+    "services: {web: {image: IMAGE, secrets: [token]}}\nsecrets: {token: {file: token.txt}}";
+
+fn release(owner: &Owner, project: &str) -> CliResult {
+    owner.release_project(project, &owner.options()).map(drop)
+}
+
+/// Returns the lines of the last plan.
+fn planned(owner: &Owner) -> Vec<String> {
+    let mut lines = Vec::new();
+    for group in owner.planned.take().groups {
+        for service in group.change.services {
+            let details = service.details.into_iter();
+            lines.extend(details.map(|detail| format!("{} {}", service.name, detail.phrase)));
+        }
+        lines.extend(group.change.details.into_iter().map(|detail| detail.phrase));
+    }
+    lines
+}
+
+#[test]
+fn an_unset_variable_takes_no_value_from_the_sites() {
+    let config = "configs: [c]}}\nconfigs: {c: {content: 'a ${PW}'";
+    for (keys, rest_of_env, loss) in [
+        ("environment: {DB: '${PW}'}", "", "variable DB emptied"),
+        (
+            "environment: ['DB=db://u:${PW}@db']",
+            "",
+            "variable DB changed",
+        ),
+        ("environment: {DB: '${PW:-}'}", "", "variable DB emptied"),
+        (
+            "environment: {DB: '${PW:-guest}'}",
+            "",
+            "variable DB changed",
+        ),
+        ("environment: [PW]", "", "variable PW emptied"),
+        (
+            "environment: {DB: $URL}",
+            "URL=db://${PW}@db",
+            "variable DB changed",
+        ),
+        ("env_file: made.env", "", "variable MADE changed"),
+        ("command: [run, '--key=${PW}']", "", "command changed"),
+        ("labels: {key: $PW}", "", "label key changed"),
+        (config, "", "config c changed"),
+    ] {
+        let project = format!("services: {{web: {{image: IMAGE, {keys}}}}}");
+        let owner = Owner::with_sticks(&["berlin"]);
+        owner.write("made.env", "MADE=a${PW}");
+        owner.write(".env", &format!("PW=hunter2\n{rest_of_env}"));
+        release(&owner, &project).unwrap();
+        owner.write(".env", rest_of_env);
+        let before = files_in(&owner.dir, ".");
+        for _ in 0..2 {
+            let refusal = format!("PW is not set: service web: {loss}, at site berlin");
+            assert_fails(release(&owner, &project), &refusal);
+        }
+        assert!(files_in(&owner.dir, ".") == before);
+        owner.write(".env", &format!("PW=\n{rest_of_env}"));
+        release(&owner, &project).unwrap();
+        assert_eq!(planned(&owner), [format!("web {loss}")]);
+        // The sites have no such value any more.
+        owner.write(".env", rest_of_env);
+        release(&owner, &project.replace("db://u", "db://other")).unwrap();
+    }
+}
+
+#[test]
+fn a_default_may_be_edited_and_an_optional_file_may_not_vanish() {
+    let project = |level: &str| {
+        let keys = format!("environment: {{LEVEL: '${{LEVEL:-{level}}}'}}");
+        format!(
+            "services: {{web: {{image: IMAGE, {keys}, env_file: [{{path: a.env, required: false}}]}}}}"
+        )
+    };
+    let server = WebDav::start();
+    let owner = Owner::sharing(&server, &["berlin"]);
+    owner.write("a.env", "KEY=hunter2");
+    release(&owner, &project("info")).unwrap();
+    release(&owner, &project("debug")).unwrap();
+    assert_eq!(planned(&owner), ["web variable LEVEL changed"]);
+
+    let checkout = owner.colleague();
+    let refusal = "the env file a.env is missing: service web: variable KEY removed";
+    assert_fails(release(&checkout, &project("debug")), refusal);
+    server
+        .state()
+        .files
+        .retain(|path, _| !path.starts_with("blobs/"));
+    assert_fails(
+        release(&owner.colleague(), &project("debug")),
+        "cannot be read",
+    );
+}
+
+fn token(owner: &Owner, site: &str) -> String {
+    let secrets = owner.order(site).deployment.unwrap().secrets;
+    String::from_utf8(STANDARD.decode(&secrets["token"]).unwrap()).unwrap()
+}
+
+fn set_token(owner: &Owner, content: &str) {
+    let mut given = Settings::default();
+    settings::set_secret_bytes(&mut given, "token", content.as_bytes());
+    owner.set("berlin", &given).unwrap();
+}
+
+/// Berlin has run `shop.1.skep` with the token `leaked`, and has been given `shop.2.skep` with `new`.
+fn with_replaced_token(server: &WebDav) -> Owner {
+    let owner = Owner::sharing(server, &["berlin"]);
+    owner.write("token.txt", "leaked");
+    release(&owner, WITH_TOKEN).unwrap();
+    owner.report(server, "berlin", JobState::Running);
+    owner.write("token.txt", "new");
+    release(&owner, WITH_TOKEN).unwrap();
+    assert_eq!(planned(&owner), ["web secret token changed"]);
+    owner
+}
+
+fn roll_back(owner: &Owner, is_of_release: bool, gives_old_secrets: bool) -> CliResult {
+    let rollback = Rollback {
+        is_of_release,
+        gives_old_secrets,
+        ignores_windows: false,
+    };
+    rollouts::roll_back(&owner.dir, rollback, owner.preview()).map(drop)
+}
+
+#[test]
+fn a_site_that_goes_back_keeps_the_newer_secret_unless_the_owner_wants_the_old() {
+    let ways: [fn(&Owner, bool); 3] = [
+        |owner, gives_old| roll_back(owner, false, gives_old).unwrap(),
+        |owner, gives_old_secrets| {
+            let options = PinOptions {
+                pin: Pin::Present,
+                ignores_window: false,
+                is_forced: false,
+                secrecy: Secrecy {
+                    gives_old_secrets,
+                    ..Secrecy::default()
+                },
+                preview: owner.preview(),
+            };
+            rollouts::pin(&owner.dir, "berlin", &options).unwrap();
+        },
+        |owner, gives_old| {
+            owner.write("token.txt", "leaked");
+            let mut options = owner.options();
+            options.secrecy.gives_old_secrets = gives_old;
+            owner.release_project(WITH_TOKEN, &options).unwrap();
+        },
+    ];
+    for go_back in ways {
+        for (gives_old, expected) in [(false, "new"), (true, "leaked")] {
+            let server = WebDav::start();
+            let owner = with_replaced_token(&server);
+            go_back(&owner, gives_old);
+            assert_eq!(owner.ordered_release("berlin"), "shop.1.skep");
+            assert_eq!(token(&owner, "berlin"), expected);
+            assert_eq!(owner.planned.borrow().kept_secrets.is_empty(), gives_old);
+            assert_eq!(planned(&owner).is_empty(), !gives_old);
+        }
+    }
+}
+
+#[test]
+fn a_kept_secret_reaches_new_and_returning_sites_until_another_is_given() {
+    let server = WebDav::start();
+    let owner = with_replaced_token(&server);
+    roll_back(&owner, false, false).unwrap();
+    let berlin = ["berlin".to_owned()];
+    removal::remove(&owner.dir, &berlin).unwrap();
+    owner.add("paris").unwrap();
+    removal::undo(&owner.dir, &berlin, owner.preview()).unwrap();
+    assert_eq!(planned(&owner), [""; 0]);
+    assert_eq!(
+        [token(&owner, "berlin"), token(&owner, "paris")],
+        ["new"; 2]
+    );
+    owner.write("token.txt", "third");
+    release(&owner, WITH_TOKEN).unwrap();
+    assert_eq!(token(&owner, "berlin"), "third");
+    set_token(&owner, "leaked");
+    assert_eq!(token(&owner, "berlin"), "leaked");
+}
+
+#[test]
+fn a_release_is_undone_alone_and_the_later_changes_can_still_be() {
+    let server = WebDav::start();
+    let owner = with_replaced_token(&server);
+    set_token(&owner, "own");
+    owner.set("berlin", &value("CITY", "Bonn")).unwrap();
+
+    let stored = server.state().files.clone();
+    let preview = Preview {
+        is_dry_run: true,
+        ..owner.preview()
+    };
+    let of_release = Rollback {
+        is_of_release: true,
+        ..Rollback::default()
+    };
+    let roster = owner.roster();
+    rollouts::roll_back(&owner.dir, of_release, preview).unwrap();
+    assert!(server.state().files == stored && owner.roster() == roster);
+
+    roll_back(&owner, true, false).unwrap();
+    assert_eq!(owner.ordered_release("berlin"), "shop.1.skep");
+    assert_eq!(token(&owner, "berlin"), "own");
+    assert_fails(roll_back(&owner, true, false), "undone already");
+    roll_back(&owner, false, false).unwrap();
+    assert!(owner.roster().sites["berlin"].settings.values.is_empty());
+    assert_fails(
+        roll_back(&owner, false, false),
+        "secret token back to site berlin",
+    );
+    roll_back(&owner, false, true).unwrap();
+    assert_eq!(token(&owner, "berlin"), "new");
+    assert_eq!(planned(&owner), ["web secret token changed"]);
+    assert_fails(roll_back(&owner, false, true), "no change is left");
+}
+
+#[test]
+fn a_row_of_sums_is_a_site_only_if_that_was_added_by_name() {
+    let owner = Owner::with_sticks(&[]);
+    let sheet = owner.write("sites.csv", "name,TILLS\nayr,2\nbath,3\nTotal,5\n");
+    let named = NamedSites::read(&[], Some(&sheet), &Settings::default()).unwrap();
+    assert_fails(
+        members::add(&owner.dir, &named),
+        "row 4: \"Total\" looks like a sum",
+    );
+    assert!(owner.roster().sites.is_empty());
+    owner.add("Total").unwrap();
+    assert_eq!(
+        members::add(&owner.dir, &named).unwrap().names,
+        ["ayr", "bath"]
+    );
+}
