@@ -116,7 +116,8 @@ fn a_project_reaches_a_site_without_its_passwords_in_the_channel() {
 #[test]
 fn a_release_names_its_changes_and_no_way_back_revives_a_secret() {
     let channel = Channel::start_shared();
-    let service = "{image: busybox, environment: {DB: 'db://${DB_PASSWORD}@db'}, secrets: [token]}";
+    let service = "{image: busybox, init: true, restart: always, command: [httpd, -f], \
+        environment: {DB: 'db://${DB_PASSWORD}@db'}, secrets: [token]}";
     channel.write(
         "compose.yaml",
         &format!(
@@ -127,6 +128,8 @@ fn a_release_names_its_changes_and_no_way_back_revives_a_secret() {
     channel.write("token.txt", "leaked");
     channel.sites("add", "berlin").ok();
     channel.release_project("").ok();
+    let _board = channel.boot("berlin");
+    channel.wait_for("berlin", &["running"]);
     channel.sh("rm .env; echo newer >token.txt").ok();
     let refusal = "DB_PASSWORD is not set: service web: variable DB changed, at site berlin";
     channel.release_project("").fails_with(refusal);
@@ -141,11 +144,14 @@ fn a_release_names_its_changes_and_no_way_back_revives_a_secret() {
 
     let assert_says = |output: CmdOutput, words: &str| {
         assert!(output.exits(0).out.contains(words), "{output}");
-        println!("{output}");
     };
     channel.write(".env", "DB_PASSWORD=hunter2\n");
     assert_says(channel.release_project(""), "web  secret token changed");
-    let stored = || channel.sh("find srv -type f | sort | xargs sha256sum").out;
+    let stored = || {
+        channel
+            .sh("find srv -type f ! -path '*/reports/*' | sort | xargs sha256sum")
+            .out
+    };
     let before = stored();
     assert_says(
         channel.sites("rollback", "--dry-run"),

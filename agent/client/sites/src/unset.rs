@@ -59,7 +59,14 @@ fn may_have_been_set(used: &VariableUse, had: Option<&BTreeMap<String, bool>>) -
 }
 
 /// Returns the words for what a service would lose, because the variable of `used` is not set.
-fn loss(used: &VariableUse, service: &ServicePlan, was_set: bool) -> Option<String> {
+fn loss(
+    used: &VariableUse,
+    service: &ServicePlan,
+    had: Option<&BTreeMap<String, bool>>,
+) -> Option<String> {
+    let was_set = may_have_been_set(used, had);
+    // A value that the sites are known to have is lost too if its service or its entry is renamed.
+    let is_known = had.is_some_and(|had| had.get(&used.name) == Some(&true));
     let place = &used.place;
     if place
         .service
@@ -75,7 +82,7 @@ fn loss(used: &VariableUse, service: &ServicePlan, was_set: bool) -> Option<Stri
     let mut details = service.details.iter();
     let lost = details.find(|detail| {
         is_at(place, detail)
-            && !detail.is_added
+            && (is_known || !detail.is_added)
             && (was_set || detail.is_lost && place.entry.is_some())
     });
     lost.map(|detail| detail.phrase.clone())
@@ -90,7 +97,7 @@ fn losses(group: &Group, before: &Orders, used: &VariableUse) -> Vec<String> {
     else {
         return Vec::new();
     };
-    let was_set = may_have_been_set(used, earlier.had_values.as_ref());
+    let had = earlier.had_values.as_ref();
     if change.unread.is_some() {
         let of_service = used
             .place
@@ -102,11 +109,14 @@ fn losses(group: &Group, before: &Orders, used: &VariableUse) -> Vec<String> {
             "{of_service}it may have a value in {}, which cannot be read",
             earlier.name
         );
-        return was_set.then_some(words).into_iter().collect();
+        return may_have_been_set(used, had)
+            .then_some(words)
+            .into_iter()
+            .collect();
     }
     let services = change.services.iter();
     let losses = services.filter_map(|service| {
-        let phrase = loss(used, service, was_set)?;
+        let phrase = loss(used, service, had)?;
         Some(format!("service {}: {phrase}", service.name))
     });
     losses.collect()

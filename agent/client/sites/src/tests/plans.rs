@@ -72,6 +72,10 @@ fn an_unset_variable_takes_no_value_from_the_sites() {
             let refusal = format!("PW is not set: service web: {loss}, at site berlin");
             assert_fails(release(&owner, &project), &refusal);
         }
+        if loss.starts_with("variable") {
+            let renamed = project.replace("web", "app");
+            assert_fails(release(&owner, &renamed), "PW is not set: service app");
+        }
         assert!(files_in(&owner.dir, ".") == before);
         owner.write(".env", &format!("PW=\n{rest_of_env}"));
         release(&owner, &project).unwrap();

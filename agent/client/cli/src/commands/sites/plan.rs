@@ -158,8 +158,8 @@ fn summary(change: ServiceChange) -> &'static str {
 fn print_secrets(plan: &Plan) -> CliResult {
     for (key, sites) in &plan.kept_secrets {
         exit::print_line(&format!(
-            "The newer secret {key} stays at {}. --old-secrets brings the earlier one back, and \
-             \"skep sites set --secret\" gives any.",
+            "The newer secret {key} stays at {}. For the earlier one, give --old-secrets, or later \
+             \"skep sites set --secret {key}=FILE\".",
             some_sites(sites)
         ))?;
     }

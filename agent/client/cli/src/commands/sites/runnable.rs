@@ -82,7 +82,7 @@ const NEEDS_OF_FLAGS: [(&str, Need); 3] = [
     ("password-stdin", Need::Input),
 ];
 /// The flags that name a file, besides those whose names or kinds end in `file`.
-const PATH_FLAGS: [&str; 4] = ["input", "output", "project-directory", "key"];
+const PATH_FLAGS: [&str; 3] = ["input", "output", "project-directory"];
 /// The words of a usage line that stand for a file.
 const PATH_OPERANDS: [&str; 7] = [
     "BUNDLE",
@@ -263,6 +263,8 @@ impl Line {
                 paths.extend(self.flags.list(flag.long));
             }
         }
+        // An empty one switches a setting off.
+        paths.retain(|path| !path.is_empty());
         paths
     }
 
