@@ -66,6 +66,11 @@ impl Release {
         stem.rsplit('.').next()?.parse().ok()
     }
 
+    /// Returns `None` unless both have numbers.
+    fn is_before(&self, other: &Self) -> Option<bool> {
+        Some(self.number()? < other.number()?)
+    }
+
     /// Returns what its bundle, its project and a site's `settings` offer. The later one wins.
     fn offered_secrets(&self, settings: &Settings) -> Secrets {
         let mut secrets = self.bundled_secrets.clone();
@@ -97,6 +102,23 @@ impl Member {
         let kept = self.kept_with(release, &settings);
         settings.secrets.extend(kept);
         release.deployment(settings)
+    }
+
+    /// Applies the rule to a site that a halt sends to `target`, which may be older than what it runs.
+    pub(super) fn keep_running_secrets(
+        &mut self,
+        releases: &BTreeMap<String, Release>,
+        target: &str,
+    ) {
+        let running = self.running().and_then(|digest| releases.get(digest));
+        if let Some((running, next)) = running.zip(releases.get(target))
+            && next.is_before(running) == Some(true)
+        {
+            let none = Settings::default();
+            let mut present = running.offered_secrets(&none);
+            present.extend(self.kept_with(running, &none));
+            self.keep(&present, &next.offered_secrets(&none), true);
+        }
     }
 
     /// The release's own secrets count too, because those that hide them may be unset later.
@@ -183,13 +205,24 @@ impl Roster {
             let Some(given) = member.release_in(&self.releases) else {
                 continue;
             };
-            let numbers = release.number().zip(given.number());
             // A site that still runs the target returns to it from a release that it has not finished.
-            let is_going_back = numbers.is_some_and(|(next, present)| next < present)
-                || member.running() == Some(target);
+            let is_going_back = member.running() == Some(target)
+                || release
+                    .is_before(given)
+                    .unwrap_or(member.previous_release.as_deref() == Some(target));
             member.keep_all(&present, &release, &settings, is_going_back);
         }
         self.keep_secrets_for_new_sites();
+    }
+
+    /// Like [`Self::unpin`], which may send the site back to the release of the others.
+    pub fn unpin_with_secrets(&mut self, name: &str, gives_old: bool) {
+        let mut trial = self.clone();
+        trial.unpin(name);
+        if let Some(job) = trial.sites.remove(name).and_then(|member| member.release) {
+            self.prepare_secrets(&[name.to_owned()], &job.target, gives_old);
+        }
+        self.unpin(name);
     }
 
     /// A new site gets a newer secret once all others have it. Until then it is untried.

@@ -136,6 +136,8 @@ impl World {
     fn with_secret() -> Self {
         let mut world = Self::new();
         for release in world.roster.releases.values_mut() {
+            let number = 1 + u8::from(release.name == "new");
+            release.name = format!("shop.{number}.skep");
             release.secrets.insert("token".to_owned());
             let secrets = &mut release.sealed.secrets;
             secrets.insert("token".to_owned(), format!("of {}", release.name));
@@ -190,6 +192,7 @@ impl World {
         self.history.push(verb);
         let roster = &mut self.roster;
         let mut release = roster.releases.values().next().unwrap().clone();
+        release.name = format!("shop.1{word}.skep");
         if WITH_SECRETS.contains(&verb) {
             let secrets = &mut release.sealed.secrets;
             secrets.insert("token".to_owned(), format!("of {word}"));
@@ -219,7 +222,9 @@ impl World {
                 roster.step(NOW);
             }
             Verb::Add => roster.add(&format!("added{word}"), String::new(), Settings::default()),
-            Verb::PinOrUnpin(site) if roster.sites[site].is_pinned => roster.unpin(site),
+            Verb::PinOrUnpin(site) if roster.sites[site].is_pinned => {
+                roster.unpin_with_secrets(site, false)
+            }
             Verb::PinOrUnpin(site) => roster.pin(site, None, false),
             Verb::SetOrUnset(site) if roster.sites[site].settings.values.is_empty() => {
                 set(roster, site, "own", None)?;
@@ -351,4 +356,21 @@ fn no_four_commands_with_the_rollback_of_a_release_alone_break_a_rule() {
 fn no_four_commands_bring_a_replaced_secret_back() {
     let faults = World::with_secret().explore(&WITH_SECRETS, 4);
     assert!(faults.is_empty(), "{}", faults.join("\n"));
+}
+
+#[test]
+fn neither_a_halt_nor_the_end_of_a_pin_brings_a_replaced_secret_back() {
+    use Verb::{Halt, PinOrUnpin, ReleaseWithOwnSecret, ReleaseWithSecret, Step};
+    for start in [
+        [ReleaseWithOwnSecret, Step, Halt],
+        [ReleaseWithOwnSecret, PinOrUnpin(FIRST), Step],
+        [ReleaseWithSecret, Step, PinOrUnpin(FIRST)],
+    ] {
+        let mut world = World::with_secret();
+        for verb in start {
+            world.apply(verb).unwrap();
+        }
+        let faults = world.explore(&WITH_SECRETS, 5);
+        assert!(faults.is_empty(), "{}", faults.join("\n"));
+    }
 }

@@ -322,6 +322,7 @@ impl Roster {
                 };
                 match (kind, earlier) {
                     (Kind::Release, Some(release)) => {
+                        member.keep_running_secrets(&self.releases, &release);
                         member.assign(kind, &release, false);
                         member.withheld.take_back();
                     }

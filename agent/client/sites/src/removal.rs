@@ -146,7 +146,7 @@ fn bring_back<'a>(
             member.upgrade = None;
             member.os = None;
         } else {
-            crate::rollouts::unpin(&mut directory.roster, name, false);
+            directory.roster.unpin_with_secrets(name, false);
         }
         if kept.is_pinned && release.is_none() {
             exit::warn(&format!(

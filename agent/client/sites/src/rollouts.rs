@@ -215,20 +215,6 @@ fn present_release(directory: &Directory, name: &str) -> CliResult<Option<String
     Ok(running.filter(|digest| directory.roster.releases.contains_key(digest)))
 }
 
-/// Has a site follow the others, with the newest secrets that it has had.
-pub(crate) fn unpin(roster: &mut Roster, name: &str, gives_old_secrets: bool) {
-    let mut trial = roster.clone();
-    trial.unpin(name);
-    if let Some(job) = trial
-        .sites
-        .get(name)
-        .and_then(|member| member.release.as_ref())
-    {
-        roster.prepare_secrets(&[name.to_owned()], &job.target, gives_old_secrets);
-    }
-    roster.unpin(name);
-}
-
 fn pin_site(
     directory: &mut Directory,
     name: &str,
@@ -248,7 +234,7 @@ fn pin_site(
     match &options.pin {
         Pin::Remove if !is_pinned => return Err(format!("site {name} is not pinned").into()),
         Pin::Remove => {
-            unpin(&mut directory.roster, name, gives_old_secrets);
+            directory.roster.unpin_with_secrets(name, gives_old_secrets);
             check::sites(directory, &[name])?;
         }
         Pin::Present => {
