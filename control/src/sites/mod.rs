@@ -13,6 +13,7 @@
 //! | `values` | | the same for values and secrets |
 //! | `tally` | | whether a rollout goes on, waits or halts |
 //! | `changes` | | what a rollback undoes |
+//! | `secrets` | | which secrets a site keeps when it goes back |
 //! | `os` | | which profiles of an OS release each site gets |
 //! | `cards` | | notices a new card, and two swarms that report as one site |
 //! | `pins` | | which key stands for a site once a colleague has left |
@@ -38,6 +39,7 @@ mod pins_tests;
 mod poller;
 mod remedies;
 mod roster;
+mod secrets;
 #[cfg(test)]
 mod sequences_tests;
 mod sharing;
@@ -67,11 +69,12 @@ pub use pins::{Pin, Protection, Rekeying, fingerprint};
 pub use poller::{Action, DownloadError, Facts, Outcome, Poller};
 pub use remedies::{command_line, remedy_at};
 pub use roster::{Assignment, Kind, Member, Release, Roster, Settings, check_name};
+pub use secrets::{KeptSecret, KeptSecrets, SitesBySecret};
 pub use sharing::Sharing;
 pub use standing::{Heard, SiteState, Standing};
 pub use values::{EarlierSettings, Named, Withheld};
 pub use waves::{Pace, Rollout, RolloutPlan, Tolerance, Wave, some_of};
-pub use withdrawal::Undone;
+pub use withdrawal::{Rollback, Undone};
 
 use crate::model::site::*;
 use changes::ChangeKind;

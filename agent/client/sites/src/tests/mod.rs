@@ -4,6 +4,7 @@ mod colleagues;
 mod leavers;
 mod members;
 mod owner;
+mod plans;
 mod probe;
 mod releases;
 mod reports;
