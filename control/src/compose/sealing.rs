@@ -6,6 +6,7 @@
 use super::site_variables::{END, GUARD_KEY, START, TEXT_KEYS};
 use super::yaml;
 use super::yaml::node::{Entry, Node, Value};
+use crate::format::secrecy;
 use std::collections::BTreeMap;
 
 const NAME_PREFIX: &str = "SKEP_SEALED_";
@@ -23,6 +24,8 @@ struct Sealing<'a> {
     private: Vec<&'a str>,
     /// The name of each value's variable.
     names: BTreeMap<String, String>,
+    /// The values of the variables whose names are those of secrets.
+    secrets: Vec<String>,
 }
 
 /// Returns whether a stack's text has this value of an env file in the clear.
@@ -43,6 +46,7 @@ pub fn seal_values(text: &str, private: &[&str]) -> Result<SealedStack, String> 
     let mut sealing = Sealing {
         private: private.to_vec(),
         names: BTreeMap::new(),
+        secrets: secret_values(&mut sections),
     };
     sealing
         .private
@@ -77,6 +81,22 @@ pub fn seal_values(text: &str, private: &[&str]) -> Result<SealedStack, String> 
             .map(|(value, name)| (name, value))
             .collect(),
     })
+}
+
+fn secret_values(sections: &mut [Entry]) -> Vec<String> {
+    let services = sections
+        .iter_mut()
+        .filter(|section| section.key == "services");
+    services
+        .flat_map(|section| entries_of(&mut section.node))
+        .flat_map(|service| entries_of(&mut service.node))
+        .filter(|entry| entry.key == "environment")
+        .flat_map(|environment| entries_of(&mut environment.node))
+        .filter_map(|variable| {
+            let value = variable.node.text().ok()?;
+            secrecy::is_secret(&variable.key, value).then(|| value.to_owned())
+        })
+        .collect()
 }
 
 fn entries_of(node: &mut Node) -> &mut [Entry] {
@@ -147,7 +167,10 @@ impl Sealing<'_> {
         if value.is_empty() {
             return String::new();
         }
-        let next = format!("{NAME_PREFIX}{}", self.names.len() + 1);
+        // The new name must say what the old one did, or a site's messages would show the value.
+        let is_secret = self.secrets.iter().any(|secret| secret == value);
+        let mark = if is_secret { "SECRET_" } else { "" };
+        let next = format!("{NAME_PREFIX}{mark}{}", self.names.len() + 1);
         let name = self.names.entry(value.to_owned()).or_insert(next);
         format!("{START}{name}{END}")
     }
@@ -175,6 +198,9 @@ configs:
             assert!(!shows_value(&sealed.text, private), "{}", sealed.text);
         }
         assert!(shows_value(&sealed.text, "1.2.3"));
+        for (name, value) in &sealed.values {
+            assert_eq!(secrecy::is_secret(name, value), value == "a'b\nline");
+        }
         let mut values = sealed.values;
         values.insert("CITY".to_owned(), "bonn".to_owned());
         assert_eq!(

@@ -22,18 +22,21 @@ impl SiteSecrets {
             roster.settings_of(member),
             roster.newest_settings_of(member),
         ];
-        let of_releases = roster.releases.values().map(|release| &release.sealed);
-        for settings in own.iter().chain(of_releases) {
+        let releases = || roster.releases.values();
+        let mut contents: Vec<String> = Vec::new();
+        for release in releases() {
+            contents.extend(release.bundled_secrets.values().cloned());
+            contents.extend(member.kept_with(release, &release.sealed).into_values());
+        }
+        for settings in own.iter().chain(releases().map(|release| &release.sealed)) {
             for (name, value) in &settings.values {
                 let secrets = secrecy::secrets_of(name, value);
                 known.extend(secrets.into_iter().map(str::to_owned));
             }
-            let contents = settings.secrets.values();
-            known.extend(
-                contents
-                    .filter_map(|content| String::from_utf8(STANDARD.decode(content).ok()?).ok()),
-            );
+            contents.extend(settings.secrets.values().cloned());
         }
+        let decode = |content: &String| String::from_utf8(STANDARD.decode(content).ok()?).ok();
+        known.extend(contents.iter().filter_map(decode));
         Self { known }
     }
 
