@@ -162,7 +162,9 @@ fn a_removed_site_returns_sealed_whenever_the_rekey_was() {
             match step {
                 "rekey" => drop(rekey(&owner)),
                 "remove" => drop(removal::remove(&owner.dir, &names).unwrap()),
-                _ => drop(removal::undo(&owner.dir, &names).unwrap()),
+                _ => drop(
+                    removal::undo(&owner.dir, &names, crate::plan::Preview::default()).unwrap(),
+                ),
             }
         }
         assert_eq!(card.visit(&owner), (true, "idle"), "{steps}");
