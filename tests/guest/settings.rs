@@ -49,7 +49,7 @@ fn check_swap(guest: &Guest) {
     // The kernel may try for minutes to reclaim more than there is.
     let reclaim = "for unit in skep NetworkManager; do echo 300M swappiness=200 | \
         sudo timeout 20 tee /sys/fs/cgroup/system.slice/$unit.service/memory.reclaim; \
-        done; sync";
+        done; sudo systemctl start zram-writeback; sync";
     guest.ssh(reclaim).ok();
     let count = |text: &str| {
         let search =

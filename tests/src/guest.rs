@@ -27,7 +27,7 @@ const BOOT_PARTITION: &str = "@@8192S";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum System {
     Bookworm,
-    /// With cloud-init and a swap file.
+    /// With all that Raspberry Pi OS runs, as far as Debian has it.
     Trixie,
     /// Debian 13 with Docker and Compose.
     Docker,
@@ -138,7 +138,11 @@ impl Guest {
         Self::without_disks_in(&Arc::new(Lan::new()), system)
     }
 
-    fn without_disks_in<const N: usize>(lan: &Arc<Lan>, system: System) -> [Self; N] {
+    /// Like `without_disks_of`, on a LAN that has no other guest.
+    ///
+    /// # Panics
+    /// When the LAN cannot be set up.
+    pub fn without_disks_in<const N: usize>(lan: &Arc<Lan>, system: System) -> [Self; N] {
         let names: [_; N] = std::array::from_fn(|_| cleanup::claim("guest"));
         let mut dnsmasq = lan.command(&["dnsmasq", "--no-daemon", "--conf-file=/dev/null"]);
         dnsmasq.args(["--no-resolv", "--no-hosts", "--interface=br0"]);
@@ -195,6 +199,11 @@ impl Guest {
         let number = self.number;
         let mac = mac(self.number);
         let cmdline = run(Command::new("mtype").args(["-i", &partition, "::cmdline.txt"]));
+        let mut cmdline = cmdline.ok().to_owned();
+        // A Pi's firmware adds this word, and only a Pi's kernel knows the one that overrules it.
+        if self.system == System::Trixie && !cmdline.contains("cgroup_enable=memory") {
+            cmdline.insert_str(0, "cgroup_disable=memory ");
+        }
         let mut qemu = self.lan.command(&[]);
         qemu.arg(self.system.artifact("qemu"))
             .args(["-nodefaults", "-no-reboot", "-display", "none"])
@@ -202,7 +211,7 @@ impl Guest {
             .args(["-accel", "tcg,tb-size=1024"])
             .args(self.system.machine_options())
             .args(self.qemu_options)
-            .args(["-append", cmdline.ok()])
+            .args(["-append", &cmdline])
             .args([
                 "-drive",
                 &format!("file={disk},format=raw,if=virtio,cache=unsafe"),

@@ -38,7 +38,7 @@ fn fetch_two_of_three(board: &Board) {
 fn packages_go_only_forward_and_outlast_a_power_cut() {
     let mut board = Board::alone(System::Bookworm);
     board
-        .root("rm /etc/dpkg/dpkg.cfg.d/*mmdebstrap; echo otg_mode=1 >/boot/firmware/config.txt")
+        .root("echo otg_mode=1 >/boot/firmware/config.txt")
         .ok();
     let archive = skep_tests::sample("web1");
     let service = "service create -d --name web -p 8080:8000 web:1";

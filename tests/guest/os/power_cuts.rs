@@ -58,7 +58,9 @@ fn an_installation_finishes_after_each_of_a_hundred_cuts() {
         &format!("set -e; PACKAGES='{PACKAGES}'\n{REPACK}"),
     );
     board.sh("set -o pipefail; mkdir -p os/packages; skep node shell self sh <repack | tar -x -C os/packages").ok();
-    board.root("cd /etc/dpkg/dpkg.cfg.d; sed -i /unsafe-io/d *; echo 'pre-invoke=touch /begun; sleep 9999' >hang").ok();
+    board
+        .root("cd /etc/dpkg/dpkg.cfg.d; echo 'pre-invoke=touch /begun; sleep 9999' >hang")
+        .ok();
     board.sh("skep os apply -d os").ok();
     board.wait_until(
         "dpkg has started",

@@ -6,12 +6,16 @@
 set -eu
 cd "$1"
 export LC_ALL=C.UTF-8 DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
+# With a thread for each core, xz takes more memory than a small board has.
+export DPKG_DEB_THREADS_MAX=1
 export PATH=/usr/sbin:/usr/bin:/sbin:/bin
 
 # A package that needs another to be configured first waits for the next pass.
 passes_max=5
-# dpkg is busy for at most ten minutes, as when the system's own timer runs apt.
-busy_waits_max=60
+# Other programs may hold the locks for five minutes in all, as when the system's own timer runs apt.
+busy_waits_max=30
+busy_waits=0
+debconf=/var/cache/debconf/config.dat
 # A package may reset the board at each boot. These limit the runs that begin with the same
 # packages done, and all runs.
 stuck_runs_max=3
@@ -34,15 +38,26 @@ finish_with_failure() {
     finish "${reason:-dpkg has failed}"
 }
 
+# Waits for the program that has locked $1, and ends the installation if that takes too long.
+wait_for_lock() {
+    holder=$(lslocks --noheadings --raw --output COMMAND,PID,PATH |
+        sed -nE "s|^([^ ]*) ([0-9]*) $1.*|\1 (process \2)|p" | head -n 1)
+    reason="${holder:-another program} has locked $1"
+    [ $busy_waits -lt $busy_waits_max ] || finish "$reason: let it finish or end it, and try again"
+    echo "waiting, because $reason"
+    busy_waits=$((busy_waits + 1))
+    sleep 10
+}
+
 run_dpkg() {
-    waits=0
+    # dpkg would not wait for this lock, and would leave each package that uses debconf half installed.
+    while [ -e $debconf ] && ! flock --nonblock $debconf true; do
+        wait_for_lock $debconf
+    done
     until timeout 2h dpkg --force-confold --force-confdef --auto-deconfigure "$@" </dev/null >log 2>&1; do
         cat log
-        if ! grep -q '^dpkg: error: .*lock' log || [ $waits -ge $busy_waits_max ]; then
-            return 1
-        fi
-        waits=$((waits + 1))
-        sleep 10
+        grep -q '^dpkg: error: .*lock' log || return 1
+        wait_for_lock /var/lib/dpkg/lock
     done
     cat log
 }

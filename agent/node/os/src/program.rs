@@ -17,6 +17,8 @@ pub(crate) fn command<S: AsRef<OsStr>>(
         .args(args)
         .env("LC_ALL", "C.UTF-8")
         .env_remove("LANGUAGE");
+    // With a thread for each core, xz takes more memory than a small board has.
+    command.env("DPKG_DEB_THREADS_MAX", "1");
     // systemd's own programs would otherwise speak for the agent's unit.
     command.env_remove("NOTIFY_SOCKET").stdin(Stdio::null());
     command

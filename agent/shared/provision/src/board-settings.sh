@@ -1,14 +1,21 @@
 #!/bin/sh
 # Sets a board up to run unattended. A card runs this at its first boot, and the
-# agent on a board whose card was made by an older version. It can be repeated.
+# agent at each start, so that a card of an older version gets the same settings. It
+# prints the name of each file that it writes, and writes none that is there already.
 # DESTDIR names another root than /.
 set -eu
 
 root=${DESTDIR-}
 manager=$root/etc/NetworkManager
+# The checksum of the skep-link-local.conf that kept a link-local address beside a lease.
+outdated_link_local='645472029 189'
 
-# Replaces the file $1 with the input, and gives it the mode $2.
+# Creates the file $1 with the input, and gives it the mode $2. An existing one may have
+# the owner's changes, so it stays, unless it is exactly as an older card has written it.
 put() {
+    if [ -e "$1" ] || [ -L "$1" ]; then
+        [ "$(cksum <"$1")" = "$outdated_link_local" ] || return 0
+    fi
     mkdir -p "${1%/*}"
     # Some of these directories' programs would read any name but a hidden one.
     new=${1%/*}/.${1##*/}.new
@@ -16,6 +23,8 @@ put() {
     chmod "${2:-644}" "$new"
     sync
     mv -f "$new" "$1"
+    sync
+    echo "wrote $1"
 }
 
 # Lets the hardware reset a board whose kernel or systemd hangs. A shorter time would
@@ -28,8 +37,14 @@ RuntimeWatchdogSec=1min
 END
 }
 
-# skep.service has this too, but an upgrade replaces only the program.
-forbid_swap() {
+# skep.service has these too, but an upgrade replaces only the program.
+complete_unit() {
+    put "$root/etc/systemd/system/skep.service.d/10-skep-watchdog.conf" <<END
+# Written by skep card: systemd restarts an agent that hangs.
+[Service]
+NotifyAccess=main
+WatchdogSignal=SIGKILL
+END
     put "$root/etc/systemd/system/skep.service.d/10-skep-no-swap.conf" <<END
 # Written by skep card: the agent's memory has keys and secrets.
 [Service]
@@ -67,7 +82,11 @@ configure_network() {
 match-device=type:wifi
 wifi.powersave=2
 END
-    # This file is the last, because it tells the agent that the others are there.
+    put "$manager/conf.d/skep-veths.conf" <<END
+# Written by skep card: these interfaces belong to containers.
+[keyfile]
+unmanaged-devices+=interface-name:veth???????????
+END
     put "$manager/conf.d/skep-link-local.conf" <<END
 # Written by skep card: without a lease, take a link-local address and keep asking.
 [connection-skep-link-local]
@@ -78,6 +97,5 @@ END
 }
 
 enable_watchdog
-forbid_swap
+complete_unit
 [ ! -d "$manager/conf.d" ] || configure_network
-sync

@@ -1,6 +1,5 @@
 //! The system's settings that a card changes, and their correction on a board from an older card.
 
-use std::fs;
 use std::io;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -10,29 +9,15 @@ pub const SCRIPT: &str = concat!(
     include_str!("board-settings.sh"),
     include_str!("user-dialog.sh")
 );
+const SETTINGS_SCRIPT: &str = include_str!("board-settings.sh");
 const USER_DIALOG_SCRIPT: &str = include_str!("user-dialog.sh");
 
-const LINK_LOCAL_PATH: &str = "etc/NetworkManager/conf.d/skep-link-local.conf";
-/// That file as older cards wrote it.
-const OUTDATED_LINK_LOCAL: &str = "\
-# Written by skep card: take a link-local address, and never stop asking for a lease.
-[connection-skep-link-local]
-match-device=type:ethernet
-ipv4.link-local=3
-ipv4.dhcp-timeout=2147483647
-";
-
-/// Runs [`SCRIPT`] on the system at `root` if an older card has set it up, and returns whether it
-/// did. A file that the owner has edited or removed is their decision, and nothing is changed then.
+/// Writes the settings of [`SCRIPT`] to the system at `root`, and returns whether any setting was missing or outdated.
 ///
 /// # Errors
 /// The script fails.
 pub fn correct(root: &Path) -> io::Result<bool> {
-    let current = fs::read_to_string(root.join(LINK_LOCAL_PATH)).unwrap_or_default();
-    if current != OUTDATED_LINK_LOCAL {
-        return Ok(false);
-    }
-    run(SCRIPT, root).map(|()| true)
+    run(SETTINGS_SCRIPT, root).map(|written| !written.is_empty())
 }
 
 /// Turns off Raspberry Pi OS's dialog for a first user, unless someone has a password. Writes nothing
@@ -41,10 +26,11 @@ pub fn correct(root: &Path) -> io::Result<bool> {
 /// # Errors
 /// The script fails.
 pub fn end_user_dialog(root: &Path) -> io::Result<()> {
-    run(USER_DIALOG_SCRIPT, root)
+    run(USER_DIALOG_SCRIPT, root).map(drop)
 }
 
-fn run(script: &str, root: &Path) -> io::Result<()> {
+/// Returns what the script has printed.
+fn run(script: &str, root: &Path) -> io::Result<Vec<u8>> {
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", script]).env("DESTDIR", root);
     let output = shell.stdin(Stdio::null()).output()?;
@@ -52,12 +38,23 @@ fn run(script: &str, root: &Path) -> io::Result<()> {
         let reason = String::from_utf8_lossy(&output.stderr);
         return Err(io::Error::other(reason.trim().to_owned()));
     }
-    Ok(())
+    Ok(output.stdout)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs;
+
+    const LINK_LOCAL_PATH: &str = "etc/NetworkManager/conf.d/skep-link-local.conf";
+    /// That file as older cards wrote it.
+    const OUTDATED_LINK_LOCAL: &str = "\
+# Written by skep card: take a link-local address, and never stop asking for a lease.
+[connection-skep-link-local]
+match-device=type:ethernet
+ipv4.link-local=3
+ipv4.dhcp-timeout=2147483647
+";
 
     #[test]
     fn a_card_and_the_agent_end_the_dialog_only_on_a_board_without_a_user() {
@@ -97,11 +94,12 @@ mod tests {
     }
 
     #[test]
-    fn only_the_unedited_settings_of_an_older_card_are_corrected() {
+    fn a_card_of_any_version_gets_what_it_lacks_and_an_edited_file_stays() {
         let edited = OUTDATED_LINK_LOCAL.replace("=3", "=2");
         for (before, version, link_local) in [
             (OUTDATED_LINK_LOCAL, "1.42.4", Some(3)),
             (OUTDATED_LINK_LOCAL, "1.52.1", Some(4)),
+            ("", "1.52.1", Some(4)),
             (&edited, "1.52.1", None),
         ] {
             let directory = tempfile::tempdir().unwrap();
@@ -111,9 +109,11 @@ mod tests {
             let mut shell = Command::new("sh");
             shell.args(["-ec", prepare, version]).current_dir(root);
             assert!(shell.status().unwrap().success());
-            fs::write(root.join(LINK_LOCAL_PATH), before).unwrap();
+            if !before.is_empty() {
+                fs::write(root.join(LINK_LOCAL_PATH), before).unwrap();
+            }
 
-            assert_eq!(correct(root).unwrap(), link_local.is_some());
+            assert!(correct(root).unwrap());
             assert!(!correct(root).unwrap(), "a second start writes nothing");
 
             let read = |path: &str| fs::read_to_string(root.join(path)).unwrap_or_default();

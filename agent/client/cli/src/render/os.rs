@@ -3,7 +3,7 @@
 use skep_control::model::clean_name;
 use skep_control::model::os::OsInventory;
 
-/// Returns how long ago dpkg last changed a package. `now` is in Unix seconds.
+/// Returns how long ago the board was patched. `now` is in Unix seconds.
 pub(crate) fn last_patch(inventory: &OsInventory, now: i64) -> String {
     let age = inventory
         .patched_at

@@ -5,13 +5,16 @@
 
 use crate::host::addresses::is_container_interface;
 use crate::host::sharing::Sharing;
+use skep_base::disk::{self, Durability};
 use skep_provision::hostname::BoardId;
 use std::ffi::CStr;
 use std::fs;
 use std::io::{self, Write as _};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 const SERIAL_FILE: &str = "/sys/firmware/devicetree/base/serial-number";
+const CLOUD_INIT_FILE: &str = "/etc/cloud/cloud.cfg.d/99-skep-hostname.cfg";
 /// Maximum number of interface addresses that are searched for a MAC address.
 const ADDRESSES_MAX: usize = 4096;
 /// The address under which Debian lists the host's own name in /etc/hosts.
@@ -72,8 +75,21 @@ pub(super) fn apply(name: &str) -> io::Result<()> {
     if may_edit_etc {
         edit(Path::new("/etc/hosts"), |text| with_own_name(text, name))?;
         edit(Path::new("/etc/hostname"), |_| format!("{name}\n"))?;
+        keep_name_from_cloud_init()?;
     }
     Ok(())
+}
+
+/// Raspberry Pi's cloud-init would bring Imager's name back at every boot, before Avahi and DHCP
+/// announce it.
+fn keep_name_from_cloud_init() -> io::Result<()> {
+    let path = Path::new(CLOUD_INIT_FILE);
+    if path.exists() || !path.parent().is_some_and(Path::exists) {
+        return Ok(());
+    }
+    let text = b"# Written by skep: skep.toml names this board.\npreserve_hostname: true\n";
+    disk::write(path, text, Durability::Synced).map_err(|error| io::Error::other(error.message))?;
+    fs::set_permissions(path, PermissionsExt::from_mode(0o644))
 }
 
 /// Replaces a file atomically and keeps its mode. A system without the file does not need it.
@@ -93,7 +109,7 @@ fn edit(path: &Path, change: impl FnOnce(&str) -> String) -> io::Result<()> {
         file.write_all(new.as_bytes())?;
         file.sync_all()?;
         fs::rename(&temp_path, &path)?;
-        path.parent().map_or(Ok(()), skep_base::disk::sync_dir)
+        path.parent().map_or(Ok(()), disk::sync_dir)
     };
     replace().map_err(|error| {
         let _ = fs::remove_file(&temp_path);

@@ -2,11 +2,16 @@
 
 use super::Shared;
 use super::problems::Topic;
+use crate::host::sharing::Sharing;
 use skep_provision::board_settings;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 pub(super) async fn correct_settings(shared: &Shared) {
+    // A machine that was given its directory with `--provision` has no card.
+    if shared.dir != Path::new(super::DEFAULT_DIR) || !Sharing::read().is_the_machine() {
+        return;
+    }
     match skep_base::threads::unblock(correct_and_reload).await {
         Ok(false) => {}
         Ok(true) => log::warn!(

@@ -19,11 +19,13 @@ archive=$root$card/release.tar.gz
 unit=$root/etc/systemd/system/skep-card.service
 link=$root/etc/systemd/system/multi-user.target.wants/skep-card.service
 work=$root/var/lib/skep-card
+tries=$root/var/lib/skep-card-tries
 log=$root/run/skep-card.log
 hook='@HOOK@'
 
 report() {
     status=$?
+    rm -f "$tries"
     cat "$log" >&4
     if [ "$status" -ne 0 ]; then
         { echo "skep was not installed (exit status $status):" && cat "$log"; } >"$root$card/error.txt"
@@ -39,6 +41,8 @@ RequiresMountsFor=$card
 # cloud-init sets the host's name and creates the users.
 After=cloud-config.target
 After=NetworkManager.service
+# Until these have grown the root file system, it has no room for a bundle's images.
+After=rpi-resize.service systemd-growfs-root.service resize2fs_once.service
 After=kernel-command-line.service
 StartLimitIntervalSec=infinity
 StartLimitBurst=5
@@ -94,6 +98,21 @@ apply_network_settings() {
     fi
 }
 
+# Counts the installations that a reset has ended. A board without skep is of no use, so
+# it never gives up, and only stays up for a while with the reason on its card.
+count_try() {
+    mkdir -p "${tries%/*}"
+    printf . >>"$tries"
+    sync
+    resets=$(($(wc -c <"$tries") - 1))
+    if [ $resets -ge 4 ]; then
+        echo "the board was reset $resets times while skep was installed, and tries again" \
+            "after five minutes: check the power supply" | tee "$root$card/error.txt" >&4
+        sync
+        sleep 300
+    fi
+}
+
 install_release() {
     rm -rf "$work"
     mkdir -p "$work"
@@ -125,6 +144,7 @@ if [ "${1-}" != install ]; then
 fi
 
 if [ -e "$archive" ]; then
+    count_try
     sh "$root$card/board-settings"
     apply_network_settings
     install_release

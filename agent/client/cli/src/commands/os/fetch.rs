@@ -22,10 +22,19 @@ trap 'rm -rf "$dir"' EXIT
 trap 'exit 1' HUP PIPE
 chmod 755 "$dir"
 mkdir "$dir/partial"
-apt-get -q --error-on=any update >&2
-apt-get -q --yes --download-only --with-new-pkgs -o Dir::Cache::archives="$dir" upgrade >&2
+# The system's own timer may be running apt, and apt does not wait for the lock of its lists.
+waits=0
+exec 3>&2
+until log=$(LC_ALL=C apt-get -q --error-on=any update 2>&1 >&3); do
+    echo "$log" >&2
+    case $log in *"Could not get lock"*) ;; *) exit 1 ;; esac
+    [ $((waits += 1)) -le 30 ]
+    echo "Waiting for that process" >&2
+    sleep 10
+done
+apt-get -q --yes --download-only --with-new-pkgs -o Debug::NoLocking=true -o Dir::Cache::archives="$dir" upgrade >&2
 apt-get --simulate --with-new-pkgs upgrade | sed -n '/kept back:$/,/^[^ ]/{/^ /p}' >"$dir/kept-back"
-rm -r "$dir/partial" "$dir/lock"
+rm -rf "$dir/partial" "$dir/lock"
 tar -c -C "$dir" .
 "#;
 
@@ -72,7 +81,7 @@ fn fetch(client: &Client, board: &str, dir: &Path) -> CliResult<Fetched> {
     let stored = store(&mut session, dir);
     if session.finish(&mut io::sink())? != 0 {
         return Err(format!(
-            "apt on {board} has not downloaded the updates: it needs the internet, room on its card, and the right time"
+            "apt on {board} has not downloaded the updates: it needs the internet, room on its card, the right time, and no other apt at work"
         )
         .into());
     }
