@@ -27,6 +27,10 @@ fn describe(topic: Topic) -> Option<(Kind, &'static str)> {
             Kind::ChannelUnreachable,
             "cannot get this site's orders, or cannot send its reports",
         ),
+        Topic::BootLoop => (
+            Kind::BootLoop,
+            "was reset again and again, and has paused what ran at those times",
+        ),
         Topic::Disk | Topic::RepairedFile | Topic::KernelLimit | Topic::Setup | Topic::Other => {
             return None;
         }

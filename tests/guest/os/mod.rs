@@ -4,6 +4,7 @@ mod fleet;
 mod network;
 mod packages;
 mod power_cuts;
+mod raspberry_pi_os;
 mod wifi;
 
 use skep_tests::sites::Channel;
@@ -21,6 +22,8 @@ impl Board {
     fn install(system: System, laptop: Channel) -> Self {
         let guest = Guest::start_in(&laptop.internet, system);
         guest.install(&[]).ok();
+        // Imager does this when it sets the country.
+        guest.ssh("sudo nmcli radio wifi on").ok();
         Self { guest, laptop }
     }
 

@@ -36,12 +36,15 @@ async fn drive(engine: EngineHandle, node: impl Backend) {
         let changed = move |view: View<'_>| Some(version(view)).filter(|now| *now != seen);
         seen = engine.wait_for(changed).await;
         if seen.is_some_and(|version| version > 0) {
-            Box::pin(skep_api::drive_restore(&node)).await;
-            // The same restore is still due if this node leads again after a short break.
             let is_open = |view: View<'_>| {
                 let restore = view.state().record::<DataRestore>("");
                 restore.is_some_and(|restore| restore.is_open())
             };
+            if engine.view(is_open).await {
+                let _job = skep_base::boot_loop::begin("the restore of the fleet's data").await;
+                Box::pin(skep_api::drive_restore(&node)).await;
+            }
+            // The same restore is still due if this node leads again after a short break.
             if engine.view(is_open).await {
                 seen = None;
             }

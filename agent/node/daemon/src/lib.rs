@@ -70,6 +70,7 @@ use runtime::{FETCH_REQUESTS_MAX, open_executor, open_images};
 use secrets::SecretTransfer;
 use skep_api::Server;
 use skep_backend::{EventLog, NodeInfo, PeerStream};
+use skep_base::boot_loop;
 use skep_base::error::Result;
 use skep_base::storage;
 use skep_base::{files::resolve_symlinks, mount_check::Mounts};
@@ -130,6 +131,8 @@ async fn run(mut flags: Flags, args: &[OsString]) -> Result<()> {
     }
     if let Some(device) = &flags.deploy_stick {
         upgrade::launch(&flags.data_dir)?;
+        // This process cannot tell how the last boot has ended, and counts only bundles that are due.
+        guard_against_boot_loops(&flags, true);
         return bundles::deploy_stick(&flags, device);
     }
     wait_for_disk(&flags.data_dir).await;
@@ -138,8 +141,17 @@ async fn run(mut flags: Flags, args: &[OsString]) -> Result<()> {
     create_dir(&flags.data_dir, DATA_MODE)?;
     create_dir(&flags.run_dir, RUN_MODE)?;
     let _lock = storage::lock(&flags.data_dir)?;
+    guard_against_boot_loops(&flags, history::lacks_stop(&flags.data_dir));
+    boot_loop::admit_agent().await;
     let provision = Provision::load(&mut flags, args).await;
     serve(flags, provision).await
+}
+
+/// An agent in namespaces of its own starts and ends independently of its machine.
+fn guard_against_boot_loops(flags: &Flags, follows_reset: bool) {
+    if host::sharing::Sharing::read().is_the_machine() {
+        boot_loop::enable(&flags.data_dir, &flags.run_dir, follows_reset);
+    }
 }
 
 /// Waits until the data directory's disk is mounted. With an empty mount point, the agent would
@@ -187,6 +199,8 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
     let swarm = Swarm::new(&flags, handle.clone(), description, identity, services);
     let write_error = log_writer.error();
     let history = history::History::start(&flags.data_dir, &flags.run_dir, &facts.hostname);
+    // Without this start on the disk, the next agent would take a reset for an orderly stop.
+    history.sync().await;
     let engine_loop = EngineLoop::new(
         engine,
         log_writer,
@@ -242,8 +256,8 @@ async fn shut_down(
     let watchdog = watchdog::Watchdog::arm(&subsystems.engine);
     let cause = wait_for_exit(signals, node).await;
     drop(watchdog);
-    let drains =
-        cause == ExitCause::Signal && (flags.drain_on_exit || shutdown::is_host_stopping().await);
+    let is_host_stopping = cause == ExitCause::Signal && shutdown::is_host_stopping().await;
+    let drains = is_host_stopping || cause == ExitCause::Signal && flags.drain_on_exit;
     log::info!("stopping; containers {}", shutdown_text(drains));
     drop(stop);
     // First, because the time until a failover counts from when the swarm hears of the exit.
@@ -255,6 +269,9 @@ async fn shut_down(
     subsystems.engine.send(Message::Stop).await;
     let _ = skep_base::threads::unblock(move || engine_thread.join()).await;
     subsystems.history.stop(&subsystems.facts.hostname).await;
+    if cause == ExitCause::Signal {
+        boot_loop::stop(is_host_stopping).await;
+    }
     if drains {
         subsystems.executor.stop_all().await;
     }

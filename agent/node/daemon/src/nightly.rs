@@ -4,6 +4,7 @@
 
 use crate::bundles::LocalApi;
 use crate::engine_handle::EngineHandle;
+use skep_base::boot_loop;
 use skep_base::clock::{monotonic, with_timeout};
 use skep_base::reactor::Timer;
 use skep_base::threads::{spawn, unblock};
@@ -53,6 +54,14 @@ async fn run(engine: EngineHandle, socket: Option<String>) {
             let seen = look.version;
             let changed = || engine.wait_for(move |view| (version(view) != seen).then_some(()));
             if pace.is_due(&look.record, monotonic(), look.time) {
+                let begun = async { Some(boot_loop::begin("the nightly backup").await) };
+                let called_off = async {
+                    changed().await;
+                    None
+                };
+                let Some(_job) = begun.or(called_off).await else {
+                    continue;
+                };
                 let Some(night) = attempt(look.job(socket.as_deref()), changed()).await else {
                     continue;
                 };

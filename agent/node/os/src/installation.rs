@@ -5,6 +5,7 @@
 
 use crate::program::{one_line, run};
 use crate::{failed, packages, write_synced};
+use skep_base::tries::Tries;
 use skep_control::sites::some_of;
 use std::collections::BTreeMap;
 use std::fs;
@@ -123,14 +124,14 @@ impl Installation {
 
     /// Counts a run of `update-initramfs` on the disk, and refuses one that keeps resetting the board.
     pub(crate) fn count_initramfs_run(&self) -> Result<(), String> {
-        let path = self.dir.join("initramfs-runs");
-        let runs = fs::read(&path).unwrap_or_default().len();
+        let tries = Tries::new(self.dir.join("initramfs-runs"));
+        let runs = tries.count();
         if runs >= INITRAMFS_RUNS_MAX {
             return Err(format!(
                 "the board was reset {runs} times while it ran: check the power supply"
             ));
         }
-        write_synced(&path, &b".".repeat(runs + 1))
+        tries.add().map_err(|error| error.message)
     }
 
     /// The script creates it in place of a new initramfs.
@@ -178,6 +179,9 @@ mod tests {
                 "boot={boot}
                 sync() {{ :; }}
                 reset() {{ kill -9 $$; }}
+                sleep() {{ :; }}
+                flock() {{ :; }}
+                lslocks() {{ echo apt-get 7 /var/lib/dpkg/lock-frontend; }}
                 states() {{ cat states; }}
                 alias dpkg-query=states
                 timeout() {{ {dpkg}; }}
@@ -212,6 +216,15 @@ mod tests {
                 None => assert_eq!(result, ""),
             }
         }
+    }
+
+    #[test]
+    fn a_lock_is_waited_for_and_its_holder_is_named() {
+        let refusal = "{ echo dpkg: error: it was locked; false; }";
+        let (_, result) = boot_until_result(&format!("[ $busy_waits -gt 5 ] || {refusal}"));
+        assert_eq!(result, "");
+        let (_, result) = boot_until_result(refusal);
+        assert!(result.starts_with("apt-get (process 7) has"), "{result}");
     }
 
     #[test]

@@ -2,7 +2,6 @@
 
 use skep_control::model::os::OsInventory;
 use std::fs;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 /// Debian's packages create it when they need a reboot.
@@ -30,9 +29,6 @@ pub(crate) fn read() -> OsInventory {
         model,
         system: system.unwrap_or("Linux").trim_matches('"').to_owned(),
         kernel,
-        patched_at: fs::metadata("/var/lib/dpkg/status")
-            .ok()
-            .map(|status| status.mtime()),
         is_reboot_due: is_kernel_gone || Path::new(REBOOT_FLAG).exists(),
         ..OsInventory::default()
     }

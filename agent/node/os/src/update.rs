@@ -47,6 +47,9 @@ struct Record {
     /// The name and the notes of the last release that is complete.
     release: String,
     notes: Vec<String>,
+    /// When the last release with packages was complete, in Unix seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    patched_at: Option<i64>,
 }
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -138,7 +141,10 @@ impl Updater {
 
     pub fn inventory(&self) -> OsInventory {
         let Record {
-            release, mut notes, ..
+            release,
+            mut notes,
+            patched_at,
+            ..
         } = lock(&self.state).record.clone();
         if self.installation.initramfs_flag().exists() {
             notes.push(
@@ -149,6 +155,7 @@ impl Updater {
         OsInventory {
             release,
             notes,
+            patched_at,
             ..inventory::read()
         }
     }
@@ -221,6 +228,8 @@ impl Updater {
     }
 
     fn prepare(&self, agent: &dyn Agent, order: OsOrder) {
+        let name = format!("the check of the OS release {}", order.release.name);
+        let _job = smol::future::block_on(skep_base::boot_loop::begin(&name));
         let preparation = match self.plan(agent, &order.release) {
             Ok(mut plan) => {
                 plan.job.order = order.id;
@@ -364,6 +373,11 @@ impl Updater {
         let report = match result {
             Ok(()) => {
                 log::info!("this board has the OS release {}", job.release);
+                // The packages that a failed release has left take effect with this one's reboot.
+                if !job.packages.is_empty() || job.is_reboot_due {
+                    let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+                    record.patched_at = Some(now.as_secs().cast_signed());
+                }
                 record.release = job.release;
                 record.notes = job.notes;
                 UpgradeReport::Upgraded
@@ -384,6 +398,28 @@ impl Updater {
             Err(reason) => log::error!("the end of the OS update is not stored: {reason}"),
         }
         lock(&self.state).record = record;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_complete_release_with_packages_is_a_patch() {
+        for (has_packages, result, is_patch) in [
+            (true, Ok(()), true),
+            (true, Err("dpkg has failed".to_owned()), false),
+            (false, Ok(()), false),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let mut job = Job::default();
+            job.packages
+                .extend(has_packages.then(|| ("demo".to_owned(), "2".to_owned())));
+            Updater::open(dir.path()).end(job, result);
+            let inventory = Updater::open(dir.path()).inventory();
+            assert_eq!(inventory.patched_at.is_some(), is_patch);
+        }
     }
 }
 

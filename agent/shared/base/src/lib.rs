@@ -5,9 +5,12 @@
 //! | Errors | [`error`]: a message, and a kind that maps to an HTTP status |
 //! | Disk | [`disk`]: atomic writes; [`files`]: private files on each system; [`mirror`]: records with a copy; [`storage`]: the engine's logs, the data directory's lock; [`damage`]: the list of damaged files |
 //! | Process | [`threads`]: the executor and the blocking pool; [`reactor`]: its timers and sockets; [`log_ring`]: its latest log lines; [`mutex`]: locks without poisoning |
+//! | Boots | [`tries`]: counts unfinished work on the disk; [`boot_loop`]: pauses work that keeps resetting the board |
 //! | Network | [`tls`]: the API over TCP, log servers; [`resolver`], [`mdns`]: host names; [`datagram`]: replies on a wildcard socket; [`vxlan_probe`]: tests the data path |
 //! | Host probes | [`clock`], [`interfaces`], [`floating`], [`kernel`], [`machine`], [`mount_check`], [`wifi`] |
 
+#[cfg(target_os = "linux")]
+pub mod boot_loop;
 #[cfg(target_os = "linux")]
 pub mod clock;
 pub mod damage;
@@ -52,6 +55,8 @@ mod timeout;
 pub mod tls;
 #[cfg(target_os = "linux")]
 mod tree;
+#[cfg(target_os = "linux")]
+pub mod tries;
 #[cfg(target_os = "linux")]
 pub mod vxlan_probe;
 #[cfg(target_os = "linux")]

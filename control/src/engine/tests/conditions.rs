@@ -198,6 +198,7 @@ fn a_workers_faults_are_alerts_and_its_advice_is_none() {
         (Topic::Provisioning, "ProvisioningFailed"),
         (Topic::ManagerName, "ManagerUnresolved"),
         (Topic::Channel, "ChannelUnreachable"),
+        (Topic::BootLoop, "BootLoop"),
     ] {
         let minutes = if topic == Topic::Channel { 11 } else { 1 };
         assert_eq!(warn(&[topic], minutes), [format!("firing {kind}")]);

@@ -22,6 +22,8 @@ pub enum Topic {
     KernelLimit = 7,
     /// The host could be set up better.
     Setup = 8,
+    /// Some work is paused, because the board kept being reset while it ran.
+    BootLoop = 15,
     /// An agent of another version has named no topic, or an unknown one.
     #[default]
     #[serde(other)]
@@ -31,12 +33,13 @@ pub enum Topic {
 impl Topic {
     /// A node gossips these topics, and the leader makes a condition of each. The node's sensors
     /// report the disk, and the other topics are advice.
-    pub(crate) const FAULTS: [Self; 5] = [
+    pub(crate) const FAULTS: [Self; 6] = [
         Self::DamagedFile,
         Self::Network,
         Self::Provisioning,
         Self::ManagerName,
         Self::Channel,
+        Self::BootLoop,
     ];
 
     fn bit(self) -> u32 {

@@ -53,6 +53,7 @@ pub enum Kind {
     RestoreUnfinished,
     NightlyBackupFailed,
     NightlyBackupPaused,
+    BootLoop,
     /// A kind of a later version.
     #[default]
     #[serde(other)]
@@ -98,6 +99,7 @@ impl Kind {
             Self::RestoreUnfinished,
             Self::NightlyBackupFailed,
             Self::NightlyBackupPaused,
+            Self::BootLoop,
         ])
     }
 
@@ -160,6 +162,7 @@ impl Kind {
             | Self::RestoreUnfinished
             | Self::NightlyBackupFailed
             | Self::NightlyBackupPaused
+            | Self::BootLoop
             | Self::Other => true,
         }
     }

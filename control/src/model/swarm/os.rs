@@ -183,7 +183,7 @@ pub struct OsInventory {
     pub model: String,
     pub system: String,
     pub kernel: String,
-    /// When dpkg last changed a package, in Unix seconds by the board's clock.
+    /// When the board last completed a release with packages, in Unix seconds by the board's clock.
     pub patched_at: Option<i64>,
     /// The name of the last OS release that the board has completed.
     #[serde(skip_serializing_if = "String::is_empty")]

@@ -222,6 +222,10 @@ impl Rollout {
         path: &Path,
         mut request: DeployRequest,
     ) -> Result<Self, Failure> {
+        // A site's leader must go on polling, so it counts its jobs itself.
+        let name = format!("the deploy of the bundle {}", file_name(path));
+        let _job = (request.origin != BundleOrigin::Order)
+            .then(|| smol::future::block_on(skep_base::boot_loop::begin(&name)));
         log::info!("deploying the bundle {}", path.display());
         let refusal = |message: String| Failure::new(Cause::Refused, message);
         let bundle = Bundle::open(path, &[]).map_err(|error| refusal(error.message))?;

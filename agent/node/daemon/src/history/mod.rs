@@ -28,8 +28,9 @@ use std::time::Duration;
 const SYNC_DELAY_MS: i64 = 2_000;
 /// Pause after a write that failed.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
-/// How long a stopping agent waits for a slow disk.
+/// How long a starting or stopping agent waits for a slow disk.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+const FILE: &str = "history";
 /// The type of the entries about the agent itself.
 const AGENT: &str = "agent";
 
@@ -50,7 +51,7 @@ struct Shared {
 impl History {
     /// Opens the history, and records the agent's start. Blocks.
     pub(super) fn start(data_dir: &Path, run_dir: &Path, hostname: &str) -> Self {
-        let path = data_dir.join("history");
+        let path = data_dir.join(FILE);
         let last = file::last(&path);
         let (boot, is_new_boot) = boot_number(run_dir);
         let (wake, woken) = bounded(1);
@@ -76,6 +77,11 @@ impl History {
     /// Records a clean stop, which is the last entry.
     pub(super) async fn stop(&self, hostname: &str) {
         self.record(AGENT, "stop", hostname);
+        self.sync().await;
+    }
+
+    /// Stores the entries now, unless the disk is too slow.
+    pub(super) async fn sync(&self) {
         with_timeout(STOP_TIMEOUT, self.write(Durability::Synced)).await;
     }
 
@@ -209,6 +215,11 @@ impl History {
         })
         .await
     }
+}
+
+/// Returns whether an agent has run here, and has not stopped in order. Blocks.
+pub(super) fn lacks_stop(data_dir: &Path) -> bool {
+    file::last(&data_dir.join(FILE)).is_some_and(|last| !is_stop(&last))
 }
 
 fn is_stop(entry: &Entry) -> bool {

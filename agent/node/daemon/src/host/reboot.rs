@@ -26,6 +26,7 @@ pub(crate) fn check(shutdown: Shutdown) -> Result<()> {
 /// Returns once systemd has accepted the shutdown. Blocks.
 pub(crate) fn start(shutdown: Shutdown) -> Result<()> {
     check(shutdown)?;
+    skep_base::boot_loop::note_ordered_shutdown();
     let mut command = Command::new("systemctl");
     // In a chroot, systemctl would otherwise do nothing and succeed.
     command.env("SYSTEMD_OFFLINE", "0");

@@ -173,6 +173,7 @@ impl Attempts<'_> {
             move || super::restore::restore(&api, &backup, &passphrase).map_err(Error::internal);
         // Inside a block, so that the restore starts only if `commit` wants it.
         let restore = async move { skep_base::threads::unblock(run).await };
+        let _job = skep_base::boot_loop::begin("the restore of the card's backup").await;
         let restored = self.commit(token, restore).await;
         restored.map_err(|e| e.context("failed to restore the fleet's swarm, trying again"))
     }

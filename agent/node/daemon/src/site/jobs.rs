@@ -4,6 +4,7 @@
 use super::SiteLeadership;
 use super::facts::Snapshot;
 use crate::bundles::{LocalApi, Rollout, os_release};
+use skep_base::boot_loop;
 use skep_base::error::Result;
 use skep_base::threads::unblock;
 use skep_bundle::route::{self, Transport as _};
@@ -29,11 +30,16 @@ fn refusal(message: impl ToString) -> Failure {
 /// Runs a job's requests on a thread.
 async fn run(
     leadership: &SiteLeadership,
+    name: String,
     job: impl FnOnce(&LocalApi, &super::Blobs) -> Result<Outcome, Failure> + Send + 'static,
 ) -> Outcome {
     let Some(api) = leadership.api.clone() else {
         return Outcome::Refused("the leader's agent has no unix:// address in --host".to_owned());
     };
+    if let Some(reason) = boot_loop::pause_of(&name).await {
+        return Outcome::Unavailable(reason);
+    }
+    let _job = boot_loop::begin(&name).await;
     let blobs = leadership.blobs.clone();
     let result = unblock(move || job(&api, &blobs)).await;
     result.unwrap_or_else(|failure| match failure.cause {
@@ -44,7 +50,8 @@ async fn run(
 
 pub(super) async fn deploy(leadership: &SiteLeadership, site: &Site, blob: Blob) -> Outcome {
     let deployment = site.order.deployment.clone().unwrap_or_default();
-    run(leadership, move |api, blobs| {
+    let name = format!("the release {}", deployment.job.name);
+    run(leadership, name, move |api, blobs| {
         let path = blobs.path(&blob.digest).map_err(refusal)?;
         send_bundle(api, &path, blob, deployment)
     })
@@ -92,7 +99,8 @@ fn send_bundle(
 }
 
 pub(super) async fn upgrade(leadership: &SiteLeadership, spec: UpgradeSpec) -> Outcome {
-    run(leadership, move |api, blobs| {
+    let name = "the upload of an upgrade".to_owned();
+    run(leadership, name, move |api, blobs| {
         if spec.archives.is_empty() {
             return Err(refusal(
                 "no archive is for this site's boards: give one for each architecture",
@@ -114,7 +122,8 @@ pub(super) async fn upgrade(leadership: &SiteLeadership, spec: UpgradeSpec) -> O
 }
 
 pub(super) async fn update_os(leadership: &SiteLeadership, release: OsRelease) -> Outcome {
-    run(leadership, move |api, blobs| {
+    let name = format!("the upload of the OS release {}", release.name);
+    run(leadership, name, move |api, blobs| {
         let upload = OsUpload {
             release,
             ..OsUpload::default()

@@ -171,6 +171,7 @@ async fn prepare(upgrader: Arc<Upgrader>, spec: UpgradeSpec, record: Record) -> 
         let reason = format!("no archive for {OWN_ARCHITECTURE} was given");
         return Job::Ended(UpgradeReport::Unsupported(reason));
     };
+    let _job = skep_base::boot_loop::begin(&format!("the upgrade to {}", archive.name)).await;
     let mut attempts = 1;
     loop {
         match stage(&upgrader, &spec, archive, record.clone()).await {

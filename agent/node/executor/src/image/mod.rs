@@ -9,6 +9,7 @@ use crate::cluster_requests::{ClusterClient, FetchEvent, agent_stopping};
 use crate::container::Container;
 use crate::observations::Observer;
 use crate::step_queues::{CANCEL_POLL_INTERVAL, StepQueues};
+use skep_base::boot_loop;
 use skep_base::error::{Error, Kind, Result};
 use skep_control::model::{Argv, Config, Empty, HealthConfig, Labels, TaskId};
 use skep_control::worker::Observation;
@@ -155,6 +156,16 @@ impl Images {
         platform: Option<Platform>,
         task: &TaskId,
     ) -> Result<()> {
+        let job_name = format!("the download of the image {name}");
+        if let Some(message) = boot_loop::pause_of(&job_name).await {
+            let task = task.clone();
+            self.observer
+                .observe(Observation::Preparing { task, message })
+                .await;
+        }
+        let begun = async { Ok(boot_loop::begin(&job_name).await) };
+        let cancelled = async { Err(self.steps.wait_until_cancelled(task).await) };
+        let _job = or(begun, cancelled).await?;
         let events = self.cluster.fetch_image(name, platform).await?;
         loop {
             let event = async { Some(events.recv().await) };

@@ -3,6 +3,7 @@
 //! the API operations that combine several parts.
 
 mod backup_survey;
+mod boot_loop;
 mod bound_paths;
 mod commit;
 mod create;

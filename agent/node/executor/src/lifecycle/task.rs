@@ -172,6 +172,12 @@ impl Executor {
             self.inner.takeovers.cancel(&task);
             return Some(container_gone(task));
         };
+        let is_wanted = || !self.inner.steps.is_superseded(&task);
+        if !Box::pin(self.admit(&container, is_wanted)).await {
+            self.inner.takeovers.cancel(&task);
+            container.notify_start(&Err(Error::unavailable("it is not wanted any more")));
+            return None;
+        }
         let _serial = container.op_lock.lock().await;
         let is_restart = self.inner.takeovers.is_restart(&task);
         let started = async {
@@ -262,6 +268,14 @@ impl Executor {
             Ok(container) => container,
             Err(_) => return Some(Observation::LocalForgotten { container: id }),
         };
+        let was_stopped = container.lock().state.stopped_by_user;
+        let is_wanted = || {
+            let is_stopped = container.lock().state.stopped_by_user;
+            is_stopped == was_stopped && self.inner.containers.find(id.as_str()).is_ok()
+        };
+        if !Box::pin(self.admit(&container, is_wanted)).await {
+            return Some(Observation::LocalForgotten { container: id });
+        }
         let _serial = container.op_lock.lock().await;
         match self.start_locked(&container, Initiator::Policy).await {
             Ok(()) => None,
