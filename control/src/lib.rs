@@ -53,6 +53,8 @@ mod stalls;
 pub mod state;
 pub mod template;
 pub mod upgrade;
+#[doc(hidden)]
+pub mod uplink;
 pub mod view;
 mod volumes;
 pub mod wal;

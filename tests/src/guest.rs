@@ -60,6 +60,15 @@ impl System {
     }
 }
 
+/// The Ethernet adapters with which a guest boots.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Adapters {
+    /// `eth0` has a carrier and nobody behind it, and the LAN is on `eth1`.
+    pub has_idle_first: bool,
+    /// The LAN's adapter has another MAC address, as after the card has moved.
+    pub is_other_board: bool,
+}
+
 /// A guest with its own disk.
 pub struct Guest {
     system: System,
@@ -68,7 +77,8 @@ pub struct Guest {
     number: u8,
     qemu_options: &'static [&'static str],
     qemu: Option<Background>,
-    _dhcp: Arc<Background>,
+    pub adapters: Adapters,
+    dhcp: Option<Arc<Background>>,
     lan: Arc<Lan>,
 }
 
@@ -161,7 +171,8 @@ impl Guest {
                 number: count - 1,
                 qemu_options: &[],
                 qemu: None,
-                _dhcp: Arc::clone(&dhcp),
+                adapters: Adapters::default(),
+                dhcp: Some(Arc::clone(&dhcp)),
                 lan: Arc::clone(lan),
             }
         })
@@ -193,7 +204,13 @@ impl Guest {
         let disk = self.disk().display().to_string();
         let partition = self.boot_partition();
         let number = self.number;
-        let mac = mac(self.number);
+        let mac = mac(self.number + if self.adapters.is_other_board { 100 } else { 0 });
+        let idle_adapter = [
+            "-netdev",
+            "hubport,id=idle,hubid=0",
+            "-device",
+            "virtio-net-pci,netdev=idle,mac=52:54:00:00:02:01,romfile=",
+        ];
         let cmdline = run(Command::new("mtype").args(["-i", &partition, "::cmdline.txt"]));
         let mut qemu = self.lan.command(&[]);
         qemu.arg(self.system.artifact("qemu"))
@@ -207,6 +224,7 @@ impl Guest {
                 "-drive",
                 &format!("file={disk},format=raw,if=virtio,cache=unsafe"),
             ])
+            .args(idle_adapter.iter().filter(|_| self.adapters.has_idle_first))
             .args([
                 "-netdev",
                 &format!("tap,id=lan,ifname=tap{number},script=no,downscript=no"),
@@ -219,6 +237,11 @@ impl Guest {
         qemu.arg("-kernel").arg(self.system.artifact("vmlinuz"));
         qemu.arg("-initrd").arg(self.system.artifact("initrd"));
         self.qemu = Some(Background::start(&mut qemu));
+    }
+
+    /// Ends the LAN's DHCP and name server, unless another guest shares it.
+    pub fn stop_dhcp(&mut self) {
+        drop(self.dhcp.take());
     }
 
     /// Kills QEMU. The guest loses all that it has not written to its disk.

@@ -79,7 +79,7 @@ pub use dockerd::Dockerd;
 pub use executable::{copy_executable, write_executable, write_script};
 pub use fake_cluster::FakeCluster;
 pub use fleet::Fleet;
-pub use guest::{GUEST_TIMEOUT, Guest, System};
+pub use guest::{Adapters, GUEST_TIMEOUT, Guest, System};
 pub use lan::Lan;
 pub use laptop::Laptop;
 pub use large_swarm::LargeSwarm;

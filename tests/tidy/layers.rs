@@ -12,6 +12,11 @@ pub(crate) const CONTROL: &[Row] = &[
     ("error", &[], "it defines the API error type"),
     ("format", &[], "it only parses and prints text"),
     ("keyfile", &[], "it only checks and prints text"),
+    (
+        "uplink",
+        &["keyfile", "model"],
+        "it is given all that a board sees of its network",
+    ),
     ("random", &["model"], "it only generates random values"),
     (
         "wal",

@@ -23,6 +23,10 @@ fn describe(topic: Topic) -> Option<(Kind, &'static str)> {
             Kind::ManagerUnresolved,
             "cannot resolve the name of a manager",
         ),
+        Topic::Uplink => (
+            Kind::UplinkFault,
+            "has lost a part of its network, or is not on its preferred profile",
+        ),
         Topic::Channel => (
             Kind::ChannelUnreachable,
             "cannot get this site's orders, or cannot send its reports",

@@ -4,6 +4,7 @@ mod fleet;
 mod network;
 mod packages;
 mod power_cuts;
+mod uplink;
 mod wifi;
 
 use skep_tests::sites::Channel;

@@ -21,7 +21,7 @@ fn wrong_subnet() -> String {
 }
 
 /// A closed port costs the guest far less than its ssh server would.
-fn answers(board: &Board, address: &str) -> bool {
+pub(super) fn answers(board: &Board, address: &str) -> bool {
     let probe = format!("sleep 1; timeout 3 bash -c '</dev/tcp/{address}/9'");
     board.laptop.sh(&probe).err.contains("Connection refused")
 }
@@ -90,7 +90,6 @@ fn a_board_ends_with_what_its_profiles_say_or_refuses_them() {
     let board = Board::alone(System::Bookworm);
     for (lines, reason) in [
         ("gatway=10.77.0.1", "would ignore gatway of [ipv4]"),
-        ("dns=10.77.0.1,10.77.0.2", "would ignore dns of [ipv4]"),
         ("may-fail=no", "would ignore may-fail of [ipv4]"),
         ("[ip6]\nmethod=auto", "would ignore method of [ip6]"),
         ("", "has no gateway any more"),
@@ -110,7 +109,14 @@ fn a_board_ends_with_what_its_profiles_say_or_refuses_them() {
 
     let dhcp = "[connection]\ntype=ethernet\nautoconnect-priority=10\n";
     board.write_profiles(&[("lan", &fixed), ("spare", dhcp)]);
-    board.sh("skep os apply os").ok();
+    let applied = board.sh("skep os apply os");
+    assert!(
+        applied
+            .exits(0)
+            .err
+            .contains("from 10.77.0.100 to 10.77.0.150"),
+        "{applied}"
+    );
     assert!(answers(&board, "10.77.0.150") && !answers(&board, "10.77.0.100"));
 }
 

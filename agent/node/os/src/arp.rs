@@ -9,7 +9,7 @@ const ATTEMPT_INTERVAL: Duration = Duration::from_millis(500);
 /// These cover the three requests after which the kernel gives up on an address.
 pub(crate) const ATTEMPTS_PER_RESOLUTION: u32 = 6;
 /// The port of the discard protocol. Only the ARP request before the datagram matters.
-const DISCARD_PORT: u16 = 9;
+pub(crate) const DISCARD_PORT: u16 = 9;
 
 /// Returns the MAC address of the device that has `address`. The board's own addresses have none.
 pub(crate) fn resolve(address: Ipv4Addr, attempts: u32) -> Option<String> {
@@ -26,6 +26,18 @@ pub(crate) fn resolve(address: Ipv4Addr, attempts: u32) -> Option<String> {
 /// Removes the kernel's entry for `address`, which outlasts the device that had the address.
 pub(crate) fn forget(address: Ipv4Addr) {
     let _ = run("ip", ["neighbour", "flush", "to", &address.to_string()]);
+}
+
+/// Returns the devices with which the board has spoken on `device`.
+pub(crate) fn neighbours(device: &str) -> Vec<Ipv4Addr> {
+    let table = fs::read_to_string("/proc/net/arp").unwrap_or_default();
+    let own = table
+        .lines()
+        .filter(|line| line.split_whitespace().last() == Some(device));
+    let addresses = own.filter_map(|line| line.split_whitespace().next()?.parse().ok());
+    addresses
+        .filter(|address| find_mac(&table, *address).is_some())
+        .collect()
 }
 
 fn find_mac(table: &str, address: Ipv4Addr) -> Option<&str> {

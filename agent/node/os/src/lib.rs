@@ -8,9 +8,11 @@
 //! | `packages` | chooses and checks the packages, and changes nothing |
 //! | `installation` | installs them in a unit of systemd |
 //! | `config_txt` | writes skep's block in the firmware's settings |
-//! | `wifi` | brings a board back that has lost its Wi-Fi |
+//! | `reach` | observes what the board reaches, before and after a change |
+//! | `watch` | moves a board that reaches nobody to another profile, and back |
+//! | `wifi` | keeps a copy of the Wi-Fi profile that works |
 //! | `repair` | takes profiles from the card or a stick |
-//! | `profiles`, `nmcli`, `gateway`, `arp` | what those know of the network |
+//! | `profiles`, `survey`, `nmcli`, `gateway`, `arp`, `wire` | what those know of the network |
 //! | `inventory` | describes the system |
 //! | `shell` | runs an admin's shell |
 //!
@@ -27,10 +29,14 @@ mod nmcli;
 mod packages;
 mod profiles;
 mod program;
+mod reach;
 pub mod repair;
 pub mod shell;
+mod survey;
 mod update;
-pub mod wifi;
+pub mod watch;
+mod wifi;
+mod wire;
 
 pub use network_trial::Proof;
 pub use update::{Agent, Updater};

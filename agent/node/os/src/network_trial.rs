@@ -1,6 +1,6 @@
 //! Tries a release's profiles, and stores them only if the board still reaches whoever can send its
-//! next order. A profile that cannot join a network now, as one with next month's password, is a
-//! *spare*: it is stored beside one that works.
+//! next order, and all else that it has reached. A profile that cannot join a network now, as one
+//! with next month's password, is a *spare*: it is stored beside one that works.
 //!
 //! Invariants:
 //! - Until the verdict, a profile is only in memory, and a timer of systemd is set to remove it.
@@ -9,17 +9,20 @@
 use crate::nmcli::{self, Connection};
 use crate::profiles::{self, EXTENSION, VOLATILE_DIR};
 use crate::program::run;
-use crate::{arp, gateway, write_synced};
-use skep_control::keyfile::{Keyfile, Medium, StoredProfile};
-use skep_control::model::os::Profile;
-use std::collections::BTreeSet;
+use crate::{Agent, arp, gateway, reach, survey, write_synced};
+use skep_control::keyfile::{Keyfile, Medium, StoredProfile, break_ties};
+use skep_control::model::os::{Loss, Profile};
+use skep_control::uplink::{Reach, advice};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// Above the profiles of Imager and of `nmcli`, which have 0.
-pub(crate) const PRIORITY: u32 = 50;
+pub(crate) const PRIORITY: i32 = 50;
 /// How long a board tries to reach the sender with a profile that is up.
 const PROOF_TIMEOUT: Duration = Duration::from_secs(120);
+/// How much of that time the rest of the network gets, once the sender is reached.
+const REACH_TIMEOUT: Duration = Duration::from_secs(30);
 /// When systemd undoes a profile without the agent, in seconds. It is later than the agent's own
 /// verdict, and leaves the earlier profile time to be up within five minutes.
 const UNDO_SECONDS: u64 = nmcli::ACTIVATION_SECONDS + PROOF_TIMEOUT.as_secs() + 60;
@@ -30,7 +33,7 @@ const TRIAL_PREFIX: &str = "on-trial-";
 /// happens after the call counts. Its error names whom the board has missed.
 pub type Proof = Box<dyn Fn(Instant) -> Result<(), String> + Send>;
 
-/// Checks a board's profiles. Returns none if the board has exactly these already.
+/// Checks a board's profiles, and returns them with the preferred one of each medium first.
 pub(crate) fn prepare(wanted: &[Profile]) -> Result<Vec<StoredProfile>, String> {
     let mut checked = Vec::new();
     for profile in wanted {
@@ -38,21 +41,43 @@ pub(crate) fn prepare(wanted: &[Profile]) -> Result<Vec<StoredProfile>, String> 
         skep_control::keyfile::check_name(&profile.name).map_err(about)?;
         let keyfile = Keyfile::parse(&profile.text).map_err(about)?;
         let addresses = keyfile.static_addresses();
-        let stored = keyfile.stored(&profile.name, PRIORITY);
-        nmcli::verify_each_line(&stored.text).map_err(about)?;
-        if !profiles::is_stored(&stored) {
-            check_addresses_are_free(&addresses).map_err(about)?;
+        let mut stored = keyfile.stored(&profile.name, PRIORITY);
+        stored.is_own = !profile.board.is_empty();
+        nmcli::verify_each_line(&stored.text, &profile.text).map_err(about)?;
+        match profiles::find(&stored) {
+            Some(earlier) => stored.adapter = earlier.adapter,
+            None => check_addresses_are_free(&addresses).map_err(about)?,
         }
         checked.push(stored);
     }
-    let is_current = |profile: &StoredProfile| {
-        profiles::is_stored(profile) && profiles::superseded(&checked, profile.medium).is_empty()
-    };
-    if checked.iter().all(is_current) {
-        return Ok(Vec::new());
+    break_ties(&mut checked);
+    if is_needed(&checked) {
+        nmcli::devices().map_err(|reason| format!("profiles need NetworkManager: {reason}"))?;
     }
-    nmcli::devices().map_err(|reason| format!("profiles need NetworkManager: {reason}"))?;
     Ok(checked)
+}
+
+/// Returns false if the board has exactly these profiles already.
+pub(crate) fn is_needed(wanted: &[StoredProfile]) -> bool {
+    let superseded = profiles::superseded(wanted);
+    wanted.iter().any(|profile| {
+        !profiles::is_current(profile) || superseded.iter().any(|old| old.medium == profile.medium)
+    })
+}
+
+/// Returns a note for each of skep's profiles that the board has, although its release lacks it.
+pub(crate) fn notes_of_leftovers(wanted: &[StoredProfile]) -> Vec<String> {
+    let note = |old: StoredProfile| {
+        let replacement = match old.medium {
+            Medium::Ethernet => "a cable, such as one with method=auto for DHCP",
+            Medium::Wifi => "Wi-Fi",
+        };
+        format!(
+            "profile {} stays, although the release lacks it: to replace it, apply a profile that works for {replacement}",
+            old.name
+        )
+    };
+    profiles::superseded(wanted).into_iter().map(note).collect()
 }
 
 /// Refuses a static address that another device has. The trial could pass with such an address,
@@ -70,14 +95,25 @@ fn check_addresses_are_free(addresses: &[String]) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns a note for each spare. After an error, the board has the profiles that it had before,
-/// unless the error states otherwise.
-pub(crate) fn apply(wanted: &[StoredProfile], proof: Option<Proof>) -> Result<Vec<String>, String> {
+/// Returns a note for each spare and each changed address. After an error, the board has the
+/// profiles that it had before, unless the error states otherwise.
+pub(crate) fn apply(
+    wanted: &[StoredProfile],
+    agent: &dyn Agent,
+    proof: Option<Proof>,
+    accepted: &BTreeSet<Loss>,
+) -> Result<Vec<String>, String> {
     let _lock = profiles::lock();
-    let earlier = nmcli::active_connections()?;
+    let devices = nmcli::devices()?;
     let mut trial = Trial {
-        had_gateway: gateway::any_responds(),
-        earlier,
+        agent,
+        // The proof shows the fleet, and sooner than gossip does at a new address.
+        before: Reach {
+            has_fleet: false,
+            ..reach::before_change(agent)
+        },
+        accepted,
+        earlier: nmcli::active_connections()?,
         proof,
         working: Vec::new(),
         notes: Vec::new(),
@@ -97,6 +133,17 @@ pub(crate) fn apply(wanted: &[StoredProfile], proof: Option<Proof>) -> Result<Ve
     let stored = trial.store(wanted);
     stored
         .map_err(|reason| format!("the profiles work, but may be gone after a reboot: {reason}"))?;
+    for new in nmcli::devices().unwrap_or_default() {
+        let old = devices
+            .iter()
+            .find(|old| old.name == new.name && old.address != new.address);
+        if let Some(old) = old.filter(|old| !old.address.is_empty() && !new.address.is_empty()) {
+            trial.notes.push(format!(
+                "the address of {} has changed from {} to {}",
+                new.name, old.address, new.address
+            ));
+        }
+    }
     Ok(trial.notes)
 }
 
@@ -118,20 +165,29 @@ fn trial_path(profile: &StoredProfile) -> PathBuf {
 }
 
 struct Trial<'a> {
+    agent: &'a dyn Agent,
+    before: Reach,
+    accepted: &'a BTreeSet<Loss>,
     /// The connections that were up before it.
     earlier: Vec<Connection>,
     /// `None` if the next order can only come on a stick or from the board itself.
     proof: Option<Proof>,
-    /// A gateway responded before the trial.
-    had_gateway: bool,
-    working: Vec<&'a StoredProfile>,
+    working: Vec<Working>,
     notes: Vec<String>,
 }
 
-impl<'a> Trial<'a> {
-    fn try_medium(&mut self, wanted: &'a [StoredProfile], medium: Medium) -> Result<(), String> {
+/// A profile that has passed, with the adapter on which it has.
+#[derive(Clone)]
+struct Working {
+    profile: StoredProfile,
+    device: String,
+}
+
+impl Trial<'_> {
+    fn try_medium(&mut self, wanted: &[StoredProfile], medium: Medium) -> Result<(), String> {
         let own = wanted.iter().filter(|profile| profile.medium == medium);
-        let (stored, new): (Vec<_>, Vec<_>) = own.partition(|profile| profiles::is_stored(profile));
+        let (stored, new): (Vec<_>, Vec<_>) =
+            own.partition(|profile| profiles::find(profile).is_some());
         let devices = nmcli::devices()?;
         if !devices
             .iter()
@@ -145,10 +201,16 @@ impl<'a> Trial<'a> {
             self.notes.extend(notes);
             return Ok(());
         }
-        let is_up =
-            |profile: &&StoredProfile| self.earlier.iter().any(|up| up.uuid == profile.uuid);
-        let (up, idle): (Vec<_>, Vec<_>) = stored.into_iter().partition(is_up);
-        self.working.extend(up);
+        let mut idle = Vec::new();
+        for profile in stored {
+            match self.earlier.iter().find(|up| up.uuid == profile.uuid) {
+                Some(up) => self.working.push(Working {
+                    profile: profile.clone(),
+                    device: up.device.clone(),
+                }),
+                None => idle.push(profile),
+            }
+        }
         let mut refusals = Vec::new();
         for profile in new {
             if let Some(reason) = self.try_profile(profile)? {
@@ -163,89 +225,106 @@ impl<'a> Trial<'a> {
                 refusals.push(format!("profile {}: {reason}", profile.name));
             }
         }
-        let working = self.working.iter().copied();
-        let preferred = working
-            .filter(|profile| profile.medium == medium)
-            .max_by_key(|profile| profile.priority);
         // A spare looks like a mistyped password, so some profile must work now.
-        let preferred = preferred.ok_or_else(|| refusals.join("; "))?;
-        // The board ends on the profile of its next boot, and not on the last one that it has tried.
-        if !is_active(&preferred.uuid)?
-            && let Some(reason) = self.try_profile(preferred)?
-        {
-            return Err(format!("profile {}: {reason}", preferred.name));
+        if self.last_working(medium).is_none() {
+            return Err(refusals.join("; "));
+        }
+        let mut working = self.working.clone();
+        working.retain(|own| own.profile.medium == medium);
+        working.sort_by_key(|own| own.profile.priority);
+        let preferred: BTreeMap<_, _> = working
+            .into_iter()
+            .map(|own| (own.device, own.profile))
+            .collect();
+        // Each interface ends on the profile of its next boot, and not on the last that it has tried.
+        for profile in preferred.values() {
+            if !is_active(&profile.uuid)?
+                && let Some(reason) = self.try_profile(profile)?
+            {
+                return Err(format!("profile {}: {reason}", profile.name));
+            }
         }
         Ok(())
     }
 
-    fn last_working(&self, medium: Medium) -> Option<&StoredProfile> {
-        let mut working = self.working.iter().copied();
-        working.rfind(|profile| profile.medium == medium)
+    fn last_working(&self, medium: Medium) -> Option<&Working> {
+        self.working
+            .iter()
+            .rfind(|own| own.profile.medium == medium)
     }
 
     /// Returns why the profile cannot join a network, or `None` if it has passed.
     ///
     /// # Errors
     /// It has joined one, and would strand the board there.
-    fn try_profile(&mut self, profile: &'a StoredProfile) -> Result<Option<String>, String> {
+    fn try_profile(&mut self, profile: &StoredProfile) -> Result<Option<String>, String> {
         log::info!("trying the network profile {}", profile.name);
+        let mut profile = profile.clone();
+        let cable = survey::cable_for(&profile)?;
+        if let Some(link) = &cable {
+            profile.adapter.clone_from(&link.adapter);
+        }
         self.start_timer()?;
-        write_synced(&trial_path(profile), profile.text.as_bytes())?;
+        profiles::remove_moved(&profile);
+        write_synced(&trial_path(&profile), profile.file_text().as_bytes())?;
         nmcli::reload()?;
-        if let Err(reason) = nmcli::activate(&profile.uuid) {
+        if let Err(reason) = nmcli::activate(
+            &profile.uuid,
+            cable.as_ref().map(|link| link.device.as_str()),
+        ) {
             log::warn!(
                 "the network profile {} does not connect: {reason}",
                 profile.name
             );
-            let _ = std::fs::remove_file(trial_path(profile));
+            let _ = std::fs::remove_file(trial_path(&profile));
             nmcli::reload()?;
             self.reconnect(profile.medium)?;
             return Ok(Some(reason));
         }
-        self.prove(profile)
+        let device = self
+            .prove(&profile)
             .map_err(|reason| format!("with profile {}, {reason}", profile.name))?;
-        self.working.push(profile);
+        self.working.retain(|own| own.profile.uuid != profile.uuid);
+        self.working.push(Working { profile, device });
         Ok(None)
     }
 
-    fn prove(&self, profile: &StoredProfile) -> Result<(), String> {
+    /// Returns the interface on which the profile has passed.
+    fn prove(&self, profile: &StoredProfile) -> Result<String, String> {
         let deadline = Instant::now() + PROOF_TIMEOUT;
-        let device = || -> Result<String, String> {
-            let mut active = nmcli::active_connections()?.into_iter();
-            let own = active.find(|connection| connection.uuid == profile.uuid);
-            Ok(own.ok_or("the connection did not stay up")?.device)
-        };
-        let own_gateway = gateway::of_device(&device()?);
-        if let Some(address) = own_gateway.filter(|address| !gateway::responds(*address)) {
-            return Err(format!("the gateway {address} does not respond"));
+        let mut accepted = self.accepted.clone();
+        // A gateway that is missing shows at once, and the proof would wait for minutes.
+        if accepted.insert(Loss::Gateway) {
+            gateway::check(&nmcli::device_of(&profile.uuid)?)
+                .map_err(|reason| format!("{reason} ({})", advice(&accepted)))?;
+            // Without a sender, nothing but the gateway shows that the board is still on its network.
+            if self.proof.is_none() || !Keyfile::read(&profile.text)?.is_never_default() {
+                accepted.remove(&Loss::Gateway);
+            }
         }
         if let Some(proof) = &self.proof {
             proof(deadline)?;
         }
-        // Without a sender, nothing but the gateway shows that the board is still on its network.
-        let may_lose_gateway = self.proof.is_some()
-            && Keyfile::parse(&profile.text)?.value("ipv4", "never-default") == "true";
-        if self.had_gateway
-            && own_gateway.is_none()
-            && !may_lose_gateway
-            && !gateway::any_responds()
-        {
-            return Err("the board has no gateway any more (name one in [ipv4])".to_owned());
-        }
-        // The board may have reached the sender only because it has fallen back.
-        device().map(drop)
+        reach::check(
+            self.agent,
+            &self.before,
+            &accepted,
+            deadline.min(Instant::now() + REACH_TIMEOUT),
+        )?;
+        // The board may have reached all that only because it has fallen back.
+        nmcli::device_of(&profile.uuid)
     }
 
     /// Brings up what the medium had before a profile that did not connect.
     fn reconnect(&self, medium: Medium) -> Result<(), String> {
         match self.last_working(medium) {
-            Some(profile) => activate_unless_up(&profile.uuid),
+            Some(own) => activate_unless_up(&own.profile.uuid, &own.device),
             None => {
                 let mut own = self
                     .earlier
                     .iter()
                     .filter(|earlier| earlier.medium == medium);
-                own.try_for_each(|earlier| activate_unless_up(&earlier.uuid))
+                own.try_for_each(|earlier| activate_unless_up(&earlier.uuid, &earlier.device))
             }
         }
     }
@@ -253,9 +332,9 @@ impl<'a> Trial<'a> {
     /// Returns the shell commands that remove all profiles on trial, and bring the earlier ones up.
     fn undo_script(&self) -> String {
         let mut script = format!("rm -f {VOLATILE_DIR}/{TRIAL_PREFIX}*; nmcli connection reload");
-        for Connection { uuid, .. } in &self.earlier {
+        for Connection { uuid, device, .. } in &self.earlier {
             script += &format!(
-                "; nmcli -g UUID connection show --active | grep -qx {uuid} || nmcli connection up uuid {uuid}"
+                "; nmcli -g UUID connection show --active | grep -qx {uuid} || nmcli connection up uuid {uuid} ifname '{device}'"
             );
         }
         script
@@ -285,8 +364,9 @@ impl<'a> Trial<'a> {
 
     fn stop_timer(&self) -> Result<(), String> {
         disarm();
-        let is_kept =
-            |profile: &&StoredProfile| profiles::is_stored(profile) || trial_path(profile).exists();
+        let is_kept = |own: &Working| {
+            profiles::find(&own.profile).is_some() || trial_path(&own.profile).exists()
+        };
         if self.working.iter().all(is_kept) {
             Ok(())
         } else {
@@ -302,20 +382,21 @@ impl<'a> Trial<'a> {
 
     fn store(&self, wanted: &[StoredProfile]) -> Result<(), String> {
         // A power cut between two of these must not leave a spare without a profile that works.
-        self.working
+        let working = self.working.iter().map(|own| &own.profile);
+        let others = wanted
             .iter()
-            .copied()
-            .chain(wanted)
+            .filter(|profile| working.clone().all(|own| own.uuid != profile.uuid));
+        working
+            .clone()
+            .chain(others)
             .try_for_each(profiles::store)?;
         let active = nmcli::active_connections()?;
-        let media: BTreeSet<_> = self.working.iter().map(|profile| profile.medium).collect();
-        for path in media
-            .into_iter()
-            .flat_map(|medium| profiles::superseded(wanted, medium))
-        {
+        for old in profiles::superseded(wanted) {
             // One that is up on a second interface may be what has reached the sender.
-            if active.iter().all(|connection| connection.file != path) {
-                profiles::remove(&path)?;
+            if self.last_working(old.medium).is_some()
+                && active.iter().all(|connection| connection.uuid != old.uuid)
+            {
+                profiles::remove(&old)?;
             }
         }
         for profile in wanted {
@@ -330,11 +411,11 @@ fn is_active(uuid: &str) -> Result<bool, String> {
     Ok(active.iter().any(|connection| connection.uuid == uuid))
 }
 
-fn activate_unless_up(uuid: &str) -> Result<(), String> {
+fn activate_unless_up(uuid: &str, device: &str) -> Result<(), String> {
     if is_active(uuid)? {
         return Ok(());
     }
-    nmcli::activate(uuid)
+    nmcli::activate(uuid, Some(device))
 }
 
 fn spare_note(profile: &StoredProfile, reason: &str) -> String {

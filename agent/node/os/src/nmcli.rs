@@ -7,6 +7,8 @@ use std::path::PathBuf;
 /// How long a profile may take to join its network and get an address, in seconds. NetworkManager
 /// itself gives DHCP 45.
 pub(crate) const ACTIVATION_SECONDS: u64 = 60;
+const STATE_UNMANAGED: u32 = 10;
+const STATE_DISCONNECTED: u32 = 30;
 
 pub(crate) struct Connection {
     pub(crate) uuid: String,
@@ -20,13 +22,28 @@ pub(crate) struct Connection {
 pub(crate) struct Device {
     pub(crate) name: String,
     pub(crate) medium: Medium,
-    pub(crate) state: String,
+    /// NetworkManager's number for it.
+    state: u32,
+    pub(crate) autoconnects: bool,
+    /// Its first IPv4 address, or the empty string.
+    pub(crate) address: String,
+    /// The UUIDs of the profiles that fit it now.
+    pub(crate) available: Vec<String>,
 }
 
 impl Device {
-    /// Returns false without a cable, with a blocked radio, and for a container's interface.
+    /// Returns false for a container's interface.
+    pub(crate) fn is_managed(&self) -> bool {
+        self.state > STATE_UNMANAGED
+    }
+
+    /// Returns false also without a cable, and with a blocked radio.
     pub(crate) fn is_usable(&self) -> bool {
-        !["unmanaged", "unavailable"].contains(&self.state.as_str())
+        self.state >= STATE_DISCONNECTED
+    }
+
+    pub(crate) fn is_disconnected(&self) -> bool {
+        self.state == STATE_DISCONNECTED
     }
 }
 
@@ -75,34 +92,40 @@ pub(crate) fn active_connections() -> Result<Vec<Connection>, String> {
     Ok(all)
 }
 
+/// Returns the interface on which a connection is up.
+pub(crate) fn device_of(uuid: &str) -> Result<String, String> {
+    let mut active = active_connections()?.into_iter();
+    let own = active.find(|connection| connection.uuid == uuid);
+    Ok(own.ok_or("the connection did not stay up")?.device)
+}
+
 pub(crate) fn devices() -> Result<Vec<Device>, String> {
-    let rows = list("device", ["DEVICE", "TYPE", "STATE"])?.into_iter();
-    let devices = rows.filter_map(|[name, kind, state]| {
-        let medium = Medium::parse(&kind)?;
+    let fields = "GENERAL.DEVICE,GENERAL.TYPE,GENERAL.STATE,GENERAL.AUTOCONNECT,IP4.ADDRESS,CONNECTIONS.AVAILABLE-CONNECTIONS";
+    let text = run("nmcli", ["--terse", "--fields", fields, "device", "show"])?;
+    let devices = text.split("\n\n").filter_map(|lines| {
+        // Only the first word of a value is needed, and the rest is its description.
+        let values = |field: &'static str| {
+            let own = lines.lines().filter(move |line| line.starts_with(field));
+            own.filter_map(|line| line.split_once(':')?.1.split([' ', '/']).next())
+        };
         Some(Device {
-            name,
-            medium,
-            state,
+            name: values("GENERAL.DEVICE").next()?.to_owned(),
+            medium: Medium::parse(values("GENERAL.TYPE").next()?)?,
+            state: values("GENERAL.STATE").next()?.parse().ok()?,
+            autoconnects: values("GENERAL.AUTOCONNECT").next() == Some("yes"),
+            address: values("IP4.ADDRESS").next().unwrap_or("").to_owned(),
+            available: values("CONNECTIONS.").map(str::to_owned).collect(),
         })
     });
     Ok(devices.collect())
 }
 
-pub(crate) fn device_property(device: &str, property: &str) -> Result<String, String> {
-    let value = run(
-        "nmcli",
-        ["--get-values", property, "device", "show", device],
-    )?;
-    Ok(value.trim().to_owned())
-}
-
-/// Returns once the connection has its address.
-pub(crate) fn activate(uuid: &str) -> Result<(), String> {
+/// Returns once the connection has its address. Without a `device`, NetworkManager chooses one.
+pub(crate) fn activate(uuid: &str, device: Option<&str>) -> Result<(), String> {
     let seconds = ACTIVATION_SECONDS.to_string();
-    let activated = run(
-        "nmcli",
-        ["--wait", &seconds, "connection", "up", "uuid", uuid],
-    );
+    let mut args = vec!["--wait", &seconds, "connection", "up", "uuid", uuid];
+    args.extend(device.into_iter().flat_map(|device| ["ifname", device]));
+    let activated = run("nmcli", args);
     activated.map(drop).map_err(|reason| {
         // That is how NetworkManager reports a refusal: it wants another password.
         if reason.contains("Secrets were required") || reason.contains("password for") {
@@ -133,7 +156,7 @@ fn modify(text: &str, property: &str, value: &str) -> Result<String, String> {
 }
 
 /// Has NetworkManager's own parser judge a keyfile. Returns what that has understood of it.
-pub(crate) fn verify(text: &str) -> Result<String, String> {
+fn verify(text: &str) -> Result<String, String> {
     match modify(text, "connection.id", "verified") {
         // Versions before 1.40 lack the option, and find the fault only in the trial.
         Err(reason) if reason.contains("offline") => Ok(text.to_owned()),
@@ -141,11 +164,12 @@ pub(crate) fn verify(text: &str) -> Result<String, String> {
     }
 }
 
-/// Like [`verify`], and also refuses a line that NetworkManager would pass over in silence.
-pub(crate) fn verify_each_line(text: &str) -> Result<(), String> {
+/// Like [`verify`], and also refuses a line that NetworkManager would pass over in silence. `text`
+/// is what the board would store of the owner's file `written`.
+pub(crate) fn verify_each_line(text: &str, written: &str) -> Result<(), String> {
     let rewritten = verify(text)?;
-    let understood = Keyfile::parse(&rewritten)?;
-    for Setting { group, key, value } in Keyfile::parse(text)?.settings() {
+    let understood = Keyfile::read(&rewritten)?;
+    for Setting { group, key, value } in Keyfile::read(text)?.settings() {
         // NetworkManager gives addresses and routes numbers of its own.
         let is_numbered = ["address", "route", "routes", "addresses", "routing-rule"].contains(
             &key.split(|letter: char| letter.is_ascii_digit())
@@ -166,8 +190,11 @@ pub(crate) fn verify_each_line(text: &str) -> Result<(), String> {
             }
             _ => continue,
         };
+        let line = Keyfile::read(written)?.line_of(group, key);
+        // A password that has slipped onto a line of its own may look like a key.
+        let key = if may_be_secret { "this line" } else { key };
         return Err(format!(
-            "NetworkManager would ignore {key} of [{group}]: {advice}"
+            "line {line}: NetworkManager would ignore {key} of [{group}]: {advice}"
         ));
     }
     Ok(())

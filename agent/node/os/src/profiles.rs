@@ -3,7 +3,7 @@
 //! Invariant: only one part of the agent changes the network at a time. It holds [`lock`].
 
 use crate::{failed, name_of, paths_in, write_synced};
-use skep_control::keyfile::{Keyfile, Medium, PREFIX, StoredProfile};
+use skep_control::keyfile::{PREFIX, StoredProfile};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
@@ -20,37 +20,69 @@ pub(crate) fn lock() -> MutexGuard<'static, ()> {
     skep_base::mutex::lock(&NETWORK)
 }
 
-pub(crate) fn stored_path(profile: &StoredProfile) -> PathBuf {
+fn stored_path(profile: &StoredProfile) -> PathBuf {
     Path::new(STORED_DIR).join(&profile.file_name)
 }
 
-pub(crate) fn is_stored(profile: &StoredProfile) -> bool {
-    fs::read_to_string(stored_path(profile)).is_ok_and(|text| text == profile.text)
+/// Returns the file that hides a stored profile while that is tried on another adapter.
+pub(crate) fn moved_path(profile: &StoredProfile) -> PathBuf {
+    Path::new(VOLATILE_DIR).join(format!("moved-{}{EXTENSION}", profile.uuid))
+}
+
+pub(crate) fn remove_moved(profile: &StoredProfile) {
+    let _ = fs::remove_file(moved_path(profile));
+}
+
+fn read(path: &Path) -> Option<StoredProfile> {
+    let mut text = fs::read_to_string(path).ok()?;
+    // An owner may have edited the file, and more lines may have to follow.
+    if !text.ends_with('\n') {
+        text.push('\n');
+    }
+    StoredProfile::read(&name_of(path), &text)
+}
+
+/// Returns all that skep has stored.
+pub(crate) fn stored() -> Vec<StoredProfile> {
+    let mut paths = paths_in(STORED_DIR);
+    paths.retain(|path| name_of(path).starts_with(PREFIX) && name_of(path).ends_with(EXTENSION));
+    paths.iter().filter_map(|path| read(path)).collect()
+}
+
+/// Returns the stored profile that has the same settings.
+pub(crate) fn find(profile: &StoredProfile) -> Option<StoredProfile> {
+    read(&stored_path(profile)).filter(|own| own.text == profile.text)
+}
+
+/// Returns whether the board also has the profile's priority and adapter.
+pub(crate) fn is_current(profile: &StoredProfile) -> bool {
+    fs::read_to_string(stored_path(profile)).is_ok_and(|text| text == profile.file_text())
 }
 
 pub(crate) fn store(profile: &StoredProfile) -> Result<(), String> {
-    if is_stored(profile) {
+    if is_current(profile) {
         return Ok(());
     }
-    write_synced(&stored_path(profile), profile.text.as_bytes())
+    write_synced(&stored_path(profile), profile.file_text().as_bytes())?;
+    remove_moved(profile);
+    Ok(())
 }
 
-/// Returns skep's files of a medium that are not among `wanted`.
-pub(crate) fn superseded(wanted: &[StoredProfile], medium: Medium) -> Vec<PathBuf> {
-    let mut paths = paths_in(STORED_DIR);
-    paths.retain(|path| {
-        let name = name_of(path);
-        let is_own = name.starts_with(PREFIX) && name.ends_with(EXTENSION);
-        let text = fs::read_to_string(path).unwrap_or_default();
-        is_own
-            && wanted.iter().all(|profile| profile.file_name != name)
-            && Keyfile::parse(&text).is_ok_and(|keyfile| keyfile.medium == medium)
+/// Returns skep's profiles that are not among `wanted`.
+pub(crate) fn superseded(wanted: &[StoredProfile]) -> Vec<StoredProfile> {
+    let mut all = stored();
+    all.retain(|own| {
+        wanted
+            .iter()
+            .all(|profile| profile.file_name != own.file_name)
     });
-    paths
+    all
 }
 
-pub(crate) fn remove(path: &Path) -> Result<(), String> {
-    fs::remove_file(path)
+pub(crate) fn remove(profile: &StoredProfile) -> Result<(), String> {
+    let path = stored_path(profile);
+    remove_moved(profile);
+    fs::remove_file(&path)
         .and_then(|()| skep_base::files::sync_dir(Path::new(STORED_DIR)))
-        .map_err(failed("remove", path))
+        .map_err(failed("remove", &path))
 }

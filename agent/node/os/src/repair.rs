@@ -4,7 +4,7 @@
 //! that is offline takes it, so an old stick does no harm.
 
 use crate::profiles::{self, EXTENSION};
-use crate::{gateway, name_of, network_trial, nmcli, paths_in, write_synced};
+use crate::{gateway, name_of, network_trial, nmcli, paths_in, survey, write_synced};
 use skep_control::keyfile::{self, Keyfile, StoredProfile};
 use skep_images::bundle::PublicKey;
 use std::fs::{self, File};
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// It must win over the release's profile that has stranded the board. The next release removes it.
-const PRIORITY: u32 = network_trial::PRIORITY + 10;
+const PRIORITY: i32 = network_trial::PRIORITY + 10;
 const RESULT_EXTENSION: &str = ".result.txt";
 /// Has the keys that may sign a stick's profile, one in each line.
 const KEYS_FILE: &str = "keys";
@@ -66,9 +66,16 @@ impl Found {
 
     fn store(&self, bytes: &[u8]) -> Result<StoredProfile, String> {
         keyfile::check_name(&self.name)?;
-        let profile =
-            Keyfile::parse_written(&skep_units::text::decode(bytes))?.stored(&self.name, PRIORITY);
-        nmcli::verify(&profile.text)?;
+        let written = skep_units::text::decode(bytes);
+        let mut profile = Keyfile::parse_written(&written)?.stored(&self.name, PRIORITY);
+        nmcli::verify_each_line(&profile.text, &written)?;
+        // It must also win over an earlier repair, unless its owner has chosen a priority.
+        if profile.priority == PRIORITY {
+            let mut others = profiles::superseded(std::slice::from_ref(&profile));
+            others.retain(|other| other.medium == profile.medium);
+            let above = others.iter().map(|other| other.priority.saturating_add(1));
+            profile.priority = above.fold(PRIORITY, i32::max).min(keyfile::PRIORITY_MAX);
+        }
         profiles::store(&profile)?;
         Ok(profile)
     }
@@ -98,7 +105,16 @@ fn connect(profile: &StoredProfile) -> String {
         return "The board has stored the profile, but has no interface of its type now."
             .to_owned();
     }
-    match nmcli::reload().and_then(|()| nmcli::activate(&profile.uuid)) {
+    let activate = || {
+        nmcli::reload()?;
+        let cable = survey::cable_for(profile)?;
+        nmcli::activate(
+            &profile.uuid,
+            cable.as_ref().map(|link| link.device.as_str()),
+        )?;
+        gateway::check(&nmcli::device_of(&profile.uuid)?)
+    };
+    match activate() {
         Ok(()) => "The board has stored the profile, and has connected with it.".to_owned(),
         Err(reason) => {
             format!("The board has stored the profile, but has not connected yet: {reason}.")

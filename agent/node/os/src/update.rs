@@ -9,20 +9,24 @@
 use crate::installation::Installation;
 use crate::network_trial::{self, Proof};
 use crate::program::run;
-use crate::{config_txt, inventory, packages};
+use crate::{config_txt, inventory, packages, reach};
 use serde::{Deserialize, Serialize};
 use skep_base::disk::{self, Durability};
 use skep_base::mutex::lock;
 use skep_control::keyfile::StoredProfile;
-use skep_control::model::os::{OsInventory, OsOrder, OsRelease};
+use skep_control::model::os::{Loss, OsInventory, OsOrder, OsRelease};
 use skep_control::model::{ReleaseArchive, UpgradeReport};
-use std::collections::BTreeMap;
+use skep_control::uplink::{Reach, Server};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 const RECORD_FILE: &str = "record";
+/// How long the network may take after a reboot. A board may first have to fall back to another profile.
+const REACH_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// What an update needs of the agent. Its methods block.
 pub trait Agent: Send + Sync {
@@ -33,6 +37,10 @@ pub trait Agent: Send + Sync {
     fn fetch(&self, archive: &ReleaseArchive) -> Result<Box<dyn Read>, String>;
     /// Returns how the board proves that it still reaches those whom it reaches now.
     fn proof(&self, is_from_network: bool) -> Option<Proof>;
+    /// Returns the servers that the agent uses, the most important first.
+    fn servers(&self) -> Vec<Server>;
+    /// Returns whether another board of the fleet is up.
+    fn has_fleet(&self) -> bool;
     /// # Errors
     /// The reboot has not started.
     fn reboot(&self) -> Result<(), String>;
@@ -44,9 +52,19 @@ struct Record {
     job: Option<Job>,
     /// Of the last job that has ended.
     outcome: Option<Outcome>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lost: Option<Lost>,
     /// The name and the notes of the last release that is complete.
     release: String,
     notes: Vec<String>,
+}
+
+/// What a release's packages have cost the board. A second try installs nothing, and must not pass
+/// for that.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+struct Lost {
+    before: Reach,
+    reason: String,
 }
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -69,6 +87,11 @@ struct Job {
     /// Earlier packages wait for a reboot, as those of an installation that has failed.
     is_reboot_due: bool,
     config_txt: Option<String>,
+    /// What must still work after the packages and `config.txt`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    before: Option<Reach>,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    accepted_losses: BTreeSet<Loss>,
     notes: Vec<String>,
 }
 
@@ -227,7 +250,8 @@ impl Updater {
                 if plan.job.has_profiles || plan.job.needs_reboot() {
                     Some(Preparation::Ready(plan))
                 } else {
-                    self.end(plan.job, Ok(()));
+                    let result = self.check_reach(agent, &plan.job, Duration::ZERO);
+                    self.end(plan.job, result);
                     None
                 }
             }
@@ -247,11 +271,22 @@ impl Updater {
         let profiles = network_trial::prepare(&release.profiles)?;
         let mut job = Job {
             release: release.name.clone(),
-            has_profiles: !profiles.is_empty(),
+            has_profiles: network_trial::is_needed(&profiles),
+            accepted_losses: release.accepted_losses.clone(),
             renews_initramfs: release.changes_boot_files
                 && self.installation.initramfs_flag().exists(),
             ..Job::default()
         };
+        if !job.has_profiles {
+            job.notes = network_trial::notes_of_leftovers(&profiles);
+        }
+        if release.may_reboot() {
+            job.before = lock(&self.state)
+                .record
+                .lost
+                .clone()
+                .map(|lost| lost.before);
+        }
         if let Some(lines) = &release.config_txt
             && config_txt::prepare(lines)?.is_some()
         {
@@ -283,8 +318,14 @@ impl Updater {
         let mut steps = || {
             if job.has_profiles {
                 self.store_job(&job)?;
-                let notes = network_trial::apply(&profiles, agent.proof(is_from_network))?;
+                let proof = agent.proof(is_from_network);
+                let notes = network_trial::apply(&profiles, agent, proof, &job.accepted_losses)?;
                 job.notes.extend(notes);
+                job.notes
+                    .extend(network_trial::notes_of_leftovers(&profiles));
+            }
+            if job.needs_reboot() && job.before.is_none() {
+                job.before = Some(reach::before_change(agent));
             }
             job.stage = Stage::Packages;
             self.store_job(&job)?;
@@ -299,7 +340,7 @@ impl Updater {
         let has_rebooted =
             matches!(&job.stage, Stage::Rebooting { boot_id: old } if *old != boot_id());
         if has_rebooted || !job.needs_reboot() {
-            return Ok(());
+            return self.check_reach(agent, &job, REACH_TIMEOUT);
         }
         // Also the part of an installation that fails takes effect only with a reboot.
         let _ = fs::write(inventory::REBOOT_FLAG, "*** System restart required ***\n");
@@ -320,6 +361,54 @@ impl Updater {
             })?;
         loop {
             std::thread::park();
+        }
+    }
+
+    /// Checks that all works that did before the job's packages. [`Self::end`] stores the verdict.
+    fn check_reach(&self, agent: &dyn Agent, job: &Job, timeout: Duration) -> Result<(), String> {
+        let Some(before) = &job.before else {
+            return Ok(());
+        };
+        let verdict = reach::check(
+            agent,
+            before,
+            &job.accepted_losses,
+            Instant::now() + timeout,
+        );
+        lock(&self.state).record.lost = verdict.clone().err().map(|reason| Lost {
+            // The fleet may shrink meanwhile, and it names a board that it has lost by itself.
+            before: Reach {
+                has_fleet: false,
+                ..before.clone()
+            },
+            reason,
+        });
+        verdict.map_err(|reason| format!("the whole release stays, but since its reboot {reason}"))
+    }
+
+    /// Returns what an OS release has cost the board, for as long as that is so.
+    pub fn warning(&self) -> Option<String> {
+        let state = lock(&self.state);
+        let reason = &state.record.lost.as_ref()?.reason;
+        Some(format!(
+            "since the reboot for an OS release, {reason}: correct the package or config.txt, and apply the release again"
+        ))
+    }
+
+    /// Ends [`Self::warning`] if its cause is gone.
+    pub fn look_for_lost(&self, agent: &dyn Agent) {
+        let Some(lost) = lock(&self.state).record.lost.clone() else {
+            return;
+        };
+        if reach::check(agent, &lost.before, &BTreeSet::new(), Instant::now()).is_err() {
+            return;
+        }
+        let mut state = lock(&self.state);
+        if state.record.job.is_none() {
+            state.record.lost = None;
+            if let Err(reason) = self.store(&state.record) {
+                log::warn!("the end of a network fault is not stored: {reason}");
+            }
         }
     }
 

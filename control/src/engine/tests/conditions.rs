@@ -197,6 +197,7 @@ fn a_workers_faults_are_alerts_and_its_advice_is_none() {
         (Topic::Network, "NetworkFault"),
         (Topic::Provisioning, "ProvisioningFailed"),
         (Topic::ManagerName, "ManagerUnresolved"),
+        (Topic::Uplink, "UplinkFault"),
         (Topic::Channel, "ChannelUnreachable"),
     ] {
         let minutes = if topic == Topic::Channel { 11 } else { 1 };

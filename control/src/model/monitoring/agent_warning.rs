@@ -22,6 +22,8 @@ pub enum Topic {
     KernelLimit = 7,
     /// The host could be set up better.
     Setup = 8,
+    /// The board has lost a part of its own network, or is not on its preferred profile.
+    Uplink = 12,
     /// An agent of another version has named no topic, or an unknown one.
     #[default]
     #[serde(other)]
@@ -31,11 +33,12 @@ pub enum Topic {
 impl Topic {
     /// A node gossips these topics, and the leader makes a condition of each. The node's sensors
     /// report the disk, and the other topics are advice.
-    pub(crate) const FAULTS: [Self; 5] = [
+    pub(crate) const FAULTS: [Self; 6] = [
         Self::DamagedFile,
         Self::Network,
         Self::Provisioning,
         Self::ManagerName,
+        Self::Uplink,
         Self::Channel,
     ];
 

@@ -44,6 +44,7 @@ pub enum Kind {
     NetworkFault,
     ProvisioningFailed,
     ManagerUnresolved,
+    UplinkFault,
     ChannelUnreachable,
     CredentialPacked,
     RouteUnserved,
@@ -89,6 +90,7 @@ impl Kind {
             Self::NetworkFault,
             Self::ProvisioningFailed,
             Self::ManagerUnresolved,
+            Self::UplinkFault,
             Self::ChannelUnreachable,
             Self::CredentialPacked,
             Self::RouteUnserved,
@@ -151,6 +153,7 @@ impl Kind {
             | Self::NetworkFault
             | Self::ProvisioningFailed
             | Self::ManagerUnresolved
+            | Self::UplinkFault
             | Self::ChannelUnreachable
             | Self::CredentialPacked
             | Self::RouteUnserved

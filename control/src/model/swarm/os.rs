@@ -48,10 +48,38 @@ pub struct OsRelease {
     pub config_txt: Option<String>,
     /// The owner has given `--no-fallback`, so the kernel, the firmware and `config.txt` may change.
     pub changes_boot_files: bool,
+    /// What the owner has named in `--accept-loss`.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub accepted_losses: BTreeSet<Loss>,
     /// A client has sent it over the network, and may be the only one who can send the next.
     pub is_from_network: bool,
     /// The number of its bundle, if that came on a stick or through a directory.
     pub number: ReleaseNumber,
+}
+
+/// What a change may take from a board if its owner accepts that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Loss {
+    Gateway,
+    Servers,
+    Names,
+    /// Of a later version.
+    #[serde(other)]
+    Other,
+}
+
+impl Loss {
+    pub const ALL: [Self; 3] = [Self::Gateway, Self::Servers, Self::Names];
+
+    /// Returns its word in `--accept-loss`.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Gateway => "gateway",
+            Self::Servers => "servers",
+            Self::Names => "names",
+            Self::Other => "other",
+        }
+    }
 }
 
 /// A release without one of these leaves that as it is on each board.

@@ -4,13 +4,16 @@ use super::{Loaded, directory};
 use crate::{PassphraseSource, write_bundle};
 use skep_console::exit::{CliResult, Exit};
 use skep_control::model::clean_name;
+use skep_control::model::os::Loss;
 use skep_control::model::stack::ReleaseNumber;
 use skep_images::bundle::{Bundle, BundleOptions, ProjectImages, SecretKey, Source};
+use std::collections::BTreeSet;
 use std::path::Path;
 
 pub struct CreateOptions<'a> {
     /// The release may change the kernel, the firmware and `config.txt`.
     pub changes_boot_files: bool,
+    pub accepted_losses: BTreeSet<Loss>,
     pub key: Option<&'a SecretKey>,
     pub passphrase: &'a PassphraseSource,
 }
@@ -29,6 +32,7 @@ pub fn create(dir: &Path, output: &Path, options: &CreateOptions<'_>) -> CliResu
         ));
     }
     release.changes_boot_files = options.changes_boot_files;
+    release.accepted_losses.clone_from(&options.accepted_losses);
     let (document, secrets) = skep_bundle::os::split(release)?;
     let encrypted = if secrets.is_empty() {
         None

@@ -88,7 +88,7 @@ pub fn read(dir: &Path) -> CliResult<(OsRelease, Option<Vec<u8>>)> {
     });
     if release.profiles.is_empty() && !release.may_reboot() {
         return Err(about(dir)(
-            "it has no network/*.nmconnection, no packages/*.deb and no config.txt".to_owned(),
+            "it has no network/*.nmconnection, no packages/*.deb and no config.txt. A board keeps a deleted profile until another replaces it, such as one with method=auto for DHCP".to_owned(),
         ));
     }
     Ok((release, archive))

@@ -27,6 +27,7 @@ impl System for Node {
         let provisioning = crate::provision::warnings(self.subsystems.provision.as_ref());
         warnings.extend(about(Topic::Provisioning, provisioning));
         warnings.extend(about(Topic::Channel, self.workflows.site.warnings()));
+        warnings.extend(about(Topic::Uplink, self.workflows.os.uplink_warnings()));
         warnings.extend(skep_base::damage::warnings());
         warnings.extend(swarm.clock_warning().map(|text| Topic::Setup.warning(text)));
         warnings.extend(about(Topic::ManagerName, swarm.name_warnings()));

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `rollout` | on the leader: lets `upgrade` drive an OS update |
 //! | `proof` | finds out whether this board reaches whoever can send its next order |
+//! | `servers` | lists the servers that this board uses |
 //! | `offline` | prepares for a lost network, and recovers from it |
 //!
 //! Invariant: an agent in namespaces of its own never changes its host.
@@ -11,19 +12,22 @@
 mod offline;
 mod proof;
 mod rollout;
+mod servers;
 
 use crate::host::sharing::Sharing;
 use crate::upgrade::{self, Upgrader};
 use skep_base::error::{Kind, Result};
+use skep_base::mutex::lock;
 use skep_base::threads::spawn;
 use skep_control::model::os::OsOrder;
 use skep_control::model::{ReleaseArchive, UpgradeReport};
+use skep_control::uplink::Server;
 use skep_os::{Proof, Updater};
 use smol::future::block_on;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 /// Attempts to fetch the packages. The managers that have them may be rebooting.
@@ -41,6 +45,7 @@ pub(crate) struct System {
     /// Set once the agent runs, and only if it is the machine's own.
     reboot: OnceLock<Reboot>,
     contacts: Arc<proof::Contacts>,
+    link_warnings: Mutex<Vec<String>>,
 }
 
 impl System {
@@ -52,7 +57,15 @@ impl System {
             dir,
             reboot: OnceLock::new(),
             contacts: Arc::default(),
+            link_warnings: Mutex::default(),
         })
+    }
+
+    /// Returns what is wrong with the board's own network.
+    pub(crate) fn uplink_warnings(&self) -> Vec<String> {
+        let mut warnings = lock(&self.link_warnings).clone();
+        warnings.extend(self.updater.warning());
+        warnings
     }
 
     /// Takes the next step that the order of a leader on another node allows.
@@ -98,6 +111,14 @@ impl skep_os::Agent for System {
 
     fn proof(&self, is_from_network: bool) -> Option<Proof> {
         proof::choose(&self.upgrader, &self.contacts, is_from_network)
+    }
+
+    fn servers(&self) -> Vec<Server> {
+        block_on(self.upgrader.engine.view(servers::in_use))
+    }
+
+    fn has_fleet(&self) -> bool {
+        block_on(self.upgrader.engine.view(proof::has_fleet))
     }
 
     fn reboot(&self) -> Result<(), String> {

@@ -1,14 +1,15 @@
-//! The tasks for a board that loses its network: they take the card's profiles, watch the Wi-Fi, and
+//! The tasks for a board that loses its network: they take the card's profiles, watch the links, and
 //! keep the keys that may sign a stick's profile.
 
 use super::System;
 use skep_base::error::Result;
+use skep_base::mutex::lock;
 use skep_base::reactor::Timer;
 use skep_base::threads::{spawn, unblock};
 use skep_control::engine::View;
 use skep_control::labels::BUNDLE_KEYS_LABEL;
 use skep_control::model::site::Site;
-use skep_os::{repair, wifi};
+use skep_os::{Agent as _, repair, watch};
 use smol::future::FutureExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,27 +18,34 @@ use std::time::Duration;
 /// A worker does not have the swarm's labels, and fetches the keys this often.
 const KEYS_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 const KEYS_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// The looks at the links between two for what an OS release has cost the board.
+const LOOKS_PER_LOSS: u64 = 8;
 
 pub(super) fn start(system: &Arc<System>, card_dir: Option<PathBuf>) {
-    spawn(watch_network(system.dir.clone(), card_dir)).detach();
+    spawn(watch_network(system.clone(), card_dir)).detach();
     spawn(keep_keys(system.clone())).detach();
 }
 
 /// Never returns.
-async fn watch_network(dir: PathBuf, card_dir: Option<PathBuf>) {
+async fn watch_network(system: Arc<System>, card_dir: Option<PathBuf>) {
     if let Some(card_dir) = card_dir {
         unblock(move || repair::from_card(&card_dir)).await;
     }
-    let mut watcher = wifi::Watcher::new(&dir);
-    loop {
-        if watcher.is_due() {
-            let act = move || {
-                watcher.act();
+    let mut watcher = watch::Watcher::new(&system.dir);
+    for looks in 0_u64.. {
+        if watch::is_possible() || system.updater.warning().is_some() {
+            let system = system.clone();
+            let look = move || {
+                watcher.look(&|| system.has_fleet());
+                *lock(&system.link_warnings) = watcher.warnings().to_vec();
+                if looks.is_multiple_of(LOOKS_PER_LOSS) {
+                    system.updater.look_for_lost(&*system);
+                }
                 watcher
             };
-            watcher = unblock(act).await;
+            watcher = unblock(look).await;
         }
-        Timer::next_tick(wifi::INTERVAL).await;
+        Timer::next_tick(watch::INTERVAL).await;
     }
 }
 

@@ -46,6 +46,11 @@ fn peers(view: View<'_>) -> Vec<Contact> {
     contacts.take(PEERS_MAX).collect()
 }
 
+/// Returns whether gossip shows another node as up. A worker knows only its leader for certain.
+pub(super) fn has_fleet(view: View<'_>) -> bool {
+    !peers(view).is_empty() || view.is_connected() && !view.is_leader()
+}
+
 /// Returns `None` if the board reaches no sender over the network now. Blocks.
 pub(super) fn choose(
     upgrader: &Arc<Upgrader>,

@@ -30,6 +30,7 @@ o output string Write to this file
 . sign string Sign with the minisign secret key in this file
 . with-secrets bool Include the stack's secrets, encrypted with a passphrase
 . os string Pack the OS release in this directory, and no stack",
+        releases::ACCEPT_LOSS_FLAG,
         releases::NO_FALLBACK_FLAG,
         project::PROJECT_FLAGS,
         passphrase::FLAGS,
@@ -81,6 +82,7 @@ fn run(inv: &Invocation) -> CliResult {
         }
         let release = os::bundle::CreateOptions {
             changes_boot_files: flags.bool("no-fallback"),
+            accepted_losses: releases::accepted_losses(flags)?,
             key: key.as_ref(),
             passphrase: &options.passphrase,
         };
@@ -88,6 +90,10 @@ fn run(inv: &Invocation) -> CliResult {
     } else if flags.bool("no-fallback") {
         return Err(Exit::failure(
             "--no-fallback is for an OS release: give --os too",
+        ));
+    } else if flags.changed("accept-loss") {
+        return Err(Exit::failure(
+            "--accept-loss is for an OS release: give --os too",
         ));
     } else {
         bundle::create(&inv.client, &options)?;

@@ -6,7 +6,7 @@ mod superseded;
 use crate::args::command::{Arity, Command, Invocation};
 use crate::node_rollout::{OS_UPDATE, Options};
 use crate::opts::passphrase;
-use crate::opts::releases::NO_FALLBACK_FLAG;
+use crate::opts::releases::{ACCEPT_LOSS_FLAG, NO_FALLBACK_FLAG, accepted_losses};
 use crate::render::os::last_patch;
 use skep_client::Client;
 use skep_console::exit::{self, CliResult, Exit};
@@ -48,6 +48,7 @@ pub(super) const COMMANDS: &[Command] = &[
 d detach bool Do not wait for the boards
 . retry bool Resume a halted update, and try the failed board again
 . skip-failed bool Resume a halted update without the failed board",
+            ACCEPT_LOSS_FLAG,
             NO_FALLBACK_FLAG,
             passphrase::FLAGS,
         ],
@@ -120,17 +121,22 @@ fn warn_of_notes(boards: &[BoardSystem]) {
 }
 
 fn apply(inv: &Invocation) -> CliResult {
-    if inv.operands.is_empty() && inv.flags.bool("no-fallback") {
-        return Err(Exit::failure(
-            "--no-fallback applies to a new update: give its directory too",
-        ));
+    let mut given = ["no-fallback", "accept-loss"]
+        .into_iter()
+        .filter(|flag| inv.flags.changed(flag));
+    if let Some(flag) = given.next().filter(|_| inv.operands.is_empty()) {
+        return Err(Exit::failure(format!(
+            "--{flag} applies to a new update: give its directory too"
+        )));
     }
+    let losses = accepted_losses(&inv.flags)?;
     // This finds an older leader before anything is read or sent.
     boards(&inv.client)?;
     let options = Options::from_flags(&inv.flags, &inv.operands, &OS_UPDATE)?;
     let status = OS_UPDATE.run(&inv.client, &options, || {
         let mut loaded = load(Path::new(&inv.operands[0]), &passphrase::source(&inv.flags))?;
         loaded.release.changes_boot_files |= inv.flags.bool("no-fallback");
+        loaded.release.accepted_losses.extend(&losses);
         start(&inv.client, loaded)
     })?;
     if matches!(

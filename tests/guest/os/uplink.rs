@@ -1,0 +1,193 @@
+//! A board stays reachable after its trial: with other routers, other adapters and a bad package.
+
+use super::network::answers;
+use super::{Board, finish, packages};
+use skep_tests::{Adapters, Background, GUEST_TIMEOUT, System, within};
+use std::time::{Duration, Instant};
+
+const CABLE: &str = "[connection]\ntype=ethernet\n[ipv4]\nmethod=manual\naddress1=10.77.0.100/24\ngateway=10.77.0.254\ndns=10.77.0.254;\n";
+const DHCP: &str = "[connection]\ntype=ethernet\n";
+const FIVE_MINUTES: Duration = Duration::from_secs(300);
+/// The third bytes of the subnet of [`CABLE`], and of a new router's.
+const HOME: u8 = 0;
+const OTHER: u8 = 9;
+
+/// The address `.254` of a subnet. It leases `.200`, and resolves every name.
+struct Router {
+    subnet: u8,
+    _server: Background,
+}
+
+/// Replaces the LAN's router. `None` switches it off.
+fn set_router(board: &mut Board, router: &mut Option<Router>, subnet: Option<u8>) {
+    println!("the router has the subnet {subnet:?}");
+    board.guest.stop_dhcp();
+    if let Some(Router { subnet, .. }) = router.take() {
+        board
+            .sh(&format!("ip address del 10.77.{subnet}.254/24 dev br0"))
+            .ok();
+    }
+    *router = subnet.map(|subnet| {
+        let net = format!("10.77.{subnet}");
+        board.sh(&format!("ip address add {net}.254/24 dev br0")).ok();
+        let server = format!(
+            "rm -f leases; exec dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --no-hosts --no-ping --interface=br0 \
+             --dhcp-leasefile=$PWD/leases --dhcp-authoritative --dhcp-range={net}.200,{net}.201 --dhcp-sequential-ip \
+             --dhcp-option=3,{net}.254 --dhcp-option=6,{net}.254 --address=/#/{net}.254"
+        );
+        Router { subnet, _server: board.spawn(&server) }
+    });
+}
+
+#[test]
+fn a_change_counts_only_if_what_worked_still_works() {
+    let mut board = Board::alone(System::Trixie);
+    let mut router = None;
+    set_router(&mut board, &mut router, Some(HOME));
+    let without_names = CABLE.replace("dns=10.77.0.254", "dns=10.77.0.11");
+    board.write_profiles(&[("cable", &without_names)]);
+    let refused = board.sh("skep os apply os");
+    assert!(
+        refused
+            .exits(1)
+            .out
+            .contains("--accept-loss names), so the board has returned"),
+        "{refused}"
+    );
+    assert_eq!(board.profiles(), "");
+    board.sh("skep os apply --accept-loss names os").ok();
+
+    board.write_profiles(&[("cable", CABLE), ("any", DHCP)]);
+    let applied = board.sh("skep os apply os");
+    assert!(!applied.exits(0).err.contains("address"), "{applied}");
+    assert!(answers(&board, "10.77.0.100"));
+
+    let card = "/boot/firmware/skep";
+    let mistyped = CABLE.replace("gateway", "gatway");
+    board.root(&format!("mkdir -p {card}; printf %s '{mistyped}' >{card}/card.nmconnection; systemctl restart skep")).ok();
+    board.wait_until(
+        "the card has the result",
+        &format!("grep 'line 6: .* gatway' {card}/card.result.txt"),
+    );
+    board.root(&format!("rm -r {card}")).ok();
+
+    // The board has two default routes, and the kernel uses the dead one.
+    let unit = "[Service]\nExecStart=ip route add default via 10.77.0.11 dev eth0 metric 1\nRestart=on-failure\nRestartSec=1\n[Unit]\nStartLimitIntervalSec=0";
+    packages::build(&board, &format!(
+        "rm -r os; units=demo/usr/lib/systemd/system; mkdir -p $units/multi-user.target.wants; echo '{unit}' >$units/demo.service
+         ln -s ../demo.service $units/multi-user.target.wants; deb demo 1 all"
+    ));
+    let applying = board.spawn("skep os apply os");
+    board.guest.follow_reboot();
+    assert!(finish(applying).contains("since its reboot the board has no gateway any more"));
+    board.sh("skep os apply --retry").exits(1);
+    within(GUEST_TIMEOUT, "the board has a condition", || {
+        board
+            .sh("sleep 5; skep status")
+            .out
+            .contains("has lost a part of its network")
+            .then_some(())
+    });
+    let accepted = board.sh("skep os apply --accept-loss gateway os");
+    assert!(
+        accepted.exits(0).err.contains("profile cable stays"),
+        "{accepted}"
+    );
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Event {
+    Router(Option<u8>),
+    Boot(Adapters),
+    /// Applies [`CABLE`], with or without a DHCP profile of the same priority.
+    Apply {
+        has_dhcp: bool,
+    },
+}
+
+/// Returns some events that have stranded boards, and then as many at random as `SKEP_NETWORK_STEPS` says.
+fn events() -> Vec<Event> {
+    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
+    let mut state: u64 = number("SKEP_FAULT_SEED", 1);
+    let mut below = |bound: u64| {
+        state = state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
+        (state >> 33) % bound
+    };
+    let swapped = Adapters {
+        has_idle_first: true,
+        ..Adapters::default()
+    };
+    let mut events = vec![
+        Event::Router(Some(OTHER)),
+        Event::Router(Some(HOME)),
+        Event::Boot(swapped),
+        Event::Boot(Adapters {
+            is_other_board: true,
+            ..swapped
+        }),
+    ];
+    events.extend(
+        (0..number("SKEP_NETWORK_STEPS", 2)).map(|_| match below(4) {
+            0 => Event::Boot(Adapters {
+                has_idle_first: below(2) == 0,
+                is_other_board: below(2) == 0,
+            }),
+            1 => Event::Apply {
+                has_dhcp: below(2) == 0,
+            },
+            _ => Event::Router([None, Some(HOME), Some(OTHER)][below(3) as usize]),
+        }),
+    );
+    events
+}
+
+#[test]
+fn a_board_answers_within_five_minutes_whenever_a_profile_could_work() {
+    let started_at = Instant::now();
+    let mut board = Board::alone(System::Trixie);
+    // An emulated boot takes minutes, which a board's does not.
+    let boot_time = started_at.elapsed();
+    let mut router = None;
+    set_router(&mut board, &mut router, Some(HOME));
+    board.write_profiles(&[("cable", CABLE)]);
+    board.sh("skep os apply os").ok();
+    board.root("sync").ok();
+    for event in events() {
+        println!("{event:?}");
+        let began_at = Instant::now();
+        let mut limit = FIVE_MINUTES;
+        match event {
+            Event::Router(subnet) => set_router(&mut board, &mut router, subnet),
+            Event::Boot(adapters) => {
+                board.guest.cut_power();
+                board.guest.adapters = adapters;
+                board.guest.power_on();
+                board.sh("ip neighbour flush dev br0").ok();
+                limit += boot_time;
+            }
+            Event::Apply { has_dhcp } => {
+                board.write_profiles(&[("cable", CABLE), ("any", DHCP)][..=usize::from(has_dhcp)]);
+                // Whether the board takes it depends on the router. It must answer either way.
+                board.sh("skep os apply os");
+            }
+        }
+        let addresses: &[&str] = match router.as_ref().map(|router| router.subnet) {
+            Some(OTHER) => &["10.77.9.200", "10.77.9.201"],
+            _ => &["10.77.0.100"],
+        };
+        within(limit, "the board answers", || {
+            addresses
+                .iter()
+                .any(|address| answers(&board, address))
+                .then_some(())
+        });
+        println!("the board answers after {:?}", began_at.elapsed());
+        if matches!(event, Event::Boot(_)) {
+            within(GUEST_TIMEOUT, "the agent runs", || {
+                (board.sh("skep node ls").code == 0).then_some(())
+            });
+        }
+    }
+}
