@@ -26,9 +26,23 @@ fn select_role(argv0: Option<&OsStr>, first: Option<&OsStr>) -> Role {
     }
 }
 
+/// Has a static glibc look for names as musl does. It would load the plugins that `nsswitch.conf`
+/// names, and crash in those of another version of itself.
+#[cfg(all(target_os = "linux", target_env = "gnu", target_feature = "crt-static"))]
+fn resolve_without_plugins() {
+    use std::ffi::{c_char, c_int};
+    unsafe extern "C" {
+        fn __nss_configure_lookup(database: *const c_char, services: *const c_char) -> c_int;
+    }
+    // SAFETY: both are C strings that last, and no other thread looks a name up yet.
+    unsafe { __nss_configure_lookup(c"hosts".as_ptr(), c"files dns".as_ptr()) };
+}
+
 pub(crate) fn run() -> ExitCode {
     let args: Vec<OsString> = std::env::args_os().collect();
     let first = args.get(1).map(OsString::as_os_str);
+    #[cfg(all(target_os = "linux", target_env = "gnu", target_feature = "crt-static"))]
+    resolve_without_plugins();
     skep_http::set_resolver(skep_base::resolver::resolve_host);
     match select_role(args.first().map(OsString::as_os_str), first) {
         Role::Agent => skep_daemon::main(args.get(1..).unwrap_or_default()),
