@@ -54,8 +54,11 @@ fn a_change_counts_only_if_what_worked_still_works() {
             .contains("--accept-loss names), so the board has returned"),
         "{refused}"
     );
-    assert_eq!(board.profiles(), "");
-    board.sh("skep os apply --accept-loss names os").ok();
+    let accepted = board.sh("skep os apply --accept-loss names os");
+    assert!(
+        accepted.exits(0).err.contains("to 10.77.0.100"),
+        "{accepted}"
+    );
 
     board.write_profiles(&[("cable", CABLE), ("any", DHCP)]);
     let applied = board.sh("skep os apply os");
@@ -71,15 +74,14 @@ fn a_change_counts_only_if_what_worked_still_works() {
     );
     board.root(&format!("rm -r {card}")).ok();
 
-    // The board has two default routes, and the kernel uses the dead one.
-    let unit = "[Service]\nExecStart=ip route add default via 10.77.0.11 dev eth0 metric 1\nRestart=on-failure\nRestartSec=1\n[Unit]\nStartLimitIntervalSec=0";
-    packages::build(&board, &format!(
-        "rm -r os; units=demo/usr/lib/systemd/system; mkdir -p $units/multi-user.target.wants; echo '{unit}' >$units/demo.service
-         ln -s ../demo.service $units/multi-user.target.wants; deb demo 1 all"
-    ));
+    packages::build(
+        &board,
+        "rm -r os; settings=demo/usr/lib/NetworkManager/conf.d; mkdir -p $settings
+         printf '%s\\n' '[global-dns]' '[global-dns-domain-*]' servers=10.77.0.11 >$settings/demo.conf; deb demo 1 all",
+    );
     let applying = board.spawn("skep os apply os");
     board.guest.follow_reboot();
-    assert!(finish(applying).contains("since its reboot the board has no gateway any more"));
+    assert!(finish(applying).contains("since its reboot no name server"));
     board.sh("skep os apply --retry").exits(1);
     within(GUEST_TIMEOUT, "the board has a condition", || {
         board
@@ -88,7 +90,7 @@ fn a_change_counts_only_if_what_worked_still_works() {
             .contains("has lost a part of its network")
             .then_some(())
     });
-    let accepted = board.sh("skep os apply --accept-loss gateway os");
+    let accepted = board.sh("skep os apply --accept-loss names os");
     assert!(
         accepted.exits(0).err.contains("profile cable stays"),
         "{accepted}"
