@@ -14,7 +14,8 @@ pub(crate) const CONTROL: &[Row] = &[
     ("keyfile", &[], "it only checks and prints text"),
     (
         "uplink",
-        &["keyfile", "model"],
+        // Only its tests need `random`.
+        &["keyfile", "model", "random"],
         "it is given all that a board sees of its network",
     ),
     ("random", &["model"], "it only generates random values"),
