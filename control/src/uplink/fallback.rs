@@ -343,9 +343,7 @@ impl History {
         let mut due: Vec<_> = look.candidates.iter().collect();
         due.retain(|profile| tried_ms(profile).is_none_or(|at| look.now_ms >= at + delay_ms));
         // After a return that has failed, the profile that it has interrupted is the best guess.
-        let is_interrupted = |profile: &Candidate| {
-            look.current.is_none() && self.left.as_ref() == Some(&profile.uuid)
-        };
+        let is_interrupted = |profile: &Candidate| self.left.as_ref() == Some(&profile.uuid);
         due.sort_by_key(|profile| {
             (
                 tried_ms(profile),
