@@ -5,6 +5,7 @@ mod network;
 mod packages;
 mod power_cuts;
 mod raspberry_pi_os;
+mod uplink;
 mod wifi;
 
 use skep_tests::sites::Channel;

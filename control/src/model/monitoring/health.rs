@@ -44,6 +44,7 @@ pub enum Kind {
     NetworkFault,
     ProvisioningFailed,
     ManagerUnresolved,
+    UplinkFault,
     ChannelUnreachable,
     CredentialPacked,
     RouteUnserved,
@@ -90,6 +91,7 @@ impl Kind {
             Self::NetworkFault,
             Self::ProvisioningFailed,
             Self::ManagerUnresolved,
+            Self::UplinkFault,
             Self::ChannelUnreachable,
             Self::CredentialPacked,
             Self::RouteUnserved,
@@ -153,6 +155,7 @@ impl Kind {
             | Self::NetworkFault
             | Self::ProvisioningFailed
             | Self::ManagerUnresolved
+            | Self::UplinkFault
             | Self::ChannelUnreachable
             | Self::CredentialPacked
             | Self::RouteUnserved
