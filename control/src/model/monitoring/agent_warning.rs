@@ -23,9 +23,9 @@ pub enum Topic {
     /// The host could be set up better.
     Setup = 8,
     /// The board has lost a part of its own network, or is not on its preferred profile.
-    Uplink = 12,
+    Uplink = 10,
     /// Some work is paused, because the board kept being reset while it ran.
-    BootLoop = 15,
+    BootLoop = 11,
     /// An agent of another version has named no topic, or an unknown one.
     #[default]
     #[serde(other)]
