@@ -8,6 +8,7 @@ use super::encoding::{SAVE_AS_UTF8, UNDECODABLE};
 use super::error::{ComposeError, Position};
 use super::interpolate::{Lookup, substitute};
 use super::variable_uses::{Read, VariableState};
+use crate::format::secrecy;
 use std::collections::BTreeMap;
 
 /// Maximum total bytes of all values in one file, after substitution.
@@ -149,7 +150,16 @@ impl<'a> Parser<'a> {
         };
         let earlier = &self.file.variables;
         let lookup = |name: &str| (self.lookup)(name).or_else(|| earlier.get(name).cloned());
-        let expanded = substitute(&template, super::Dialect::Compose, &lookup)?;
+        let hide = |message: String| {
+            let shown = if secrecy::is_secret(made, &template) {
+                secrecy::HIDDEN.to_owned()
+            } else {
+                secrecy::hide(&template)
+            };
+            message.replace(&format!("{template:?}"), &format!("{shown:?}"))
+        };
+        let mut expanded = substitute(&template, super::Dialect::Compose, &lookup).map_err(hide)?;
+        expanded.hide_password(made, &template);
         let warnings = expanded
             .warnings()
             .map(|message| ComposeError::new(position, message));
@@ -234,6 +244,24 @@ mod tests {
 
     fn read(text: &str) -> Result<DotEnv, ComposeError> {
         parse(text, &|name| (name == "HOME").then(|| "/root".to_owned()))
+    }
+
+    #[test]
+    fn no_message_and_no_record_has_a_part_of_a_password() {
+        for line in [
+            "DB_PASS=Db${hunter2",
+            "DB_PASS=Db$hunter2",
+            "URL=db://u:a$hunter2@db",
+        ] {
+            let said = match read(line) {
+                Ok(file) => format!("{:?} {:?}", file.warnings[0], file.reads),
+                Err(error) => format!("{error:?}"),
+            };
+            assert!(!said.contains("hunter2"), "{said}");
+        }
+        for line in ["DB_PASS=$VAULT", "DB_PASS=a${VAULT}", "CITY=a$VAULT"] {
+            assert_eq!(read(line).unwrap().reads[0].1.name, "VAULT");
+        }
     }
 
     #[test]

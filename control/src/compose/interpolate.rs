@@ -10,6 +10,7 @@ use super::error::ComposeError;
 use super::site_variables;
 use super::variable_uses::{Read, VariableState};
 use super::yaml::node::{Node, Value};
+use crate::format::secrecy;
 
 /// Deepest nesting of `${...}` in defaults.
 const DEPTH_MAX: usize = 16;
@@ -78,11 +79,28 @@ impl Expanded {
         let reads = self.reads.iter();
         let unset = reads.filter(|read| read.state == VariableState::Unset);
         unset.map(|Read { name, .. }| {
+            let subject = match split_name(name) {
+                Some((_, "")) => format!("the variable {name:?}"),
+                _ => name.clone(),
+            };
             format!(
-                "the variable {name:?} is not set, so it is replaced by an empty string: \
+                "{subject} is not set, so it is replaced by an empty string: \
                  set it, or write $$ for a dollar sign"
             )
         })
+    }
+
+    /// A `$` amid a password is seldom meant as a variable, so what follows it is a part of that
+    /// password. This describes such a name in place of quoting it. `source` is the value of `made`.
+    pub(super) fn hide_password(&mut self, made: &str, source: &str) {
+        let secrets = secrecy::secrets_of(made, source);
+        for read in &mut self.reads {
+            let unbraced = format!("${}", read.name);
+            let is_part = |secret: &&str| secret.contains(&unbraced) && **secret != unbraced;
+            if read.state == VariableState::Unset && secrets.iter().any(is_part) {
+                read.name = format!("the variable after the $ in {made}");
+            }
+        }
     }
 }
 

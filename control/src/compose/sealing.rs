@@ -36,18 +36,25 @@ pub fn shows_value(text: &str, value: &str) -> bool {
     longest.len() >= PRIVATE_BYTES_MIN && text.contains(longest)
 }
 
-/// Seals the whole environment of each service, and the `private` values in other texts.
+/// Seals the whole environment of each service, and in other texts the values of the `private`
+/// variables, which are given by their names and values.
 ///
 /// # Errors
 /// The text is no stack.
-pub fn seal_values(text: &str, private: &[&str]) -> Result<SealedStack, String> {
+pub fn seal_values(text: &str, private: &[(String, String)]) -> Result<SealedStack, String> {
     let (mut sections, _) =
         yaml::read::read_document(text).map_err(|problem| problem.to_string())?;
     let mut sealing = Sealing {
-        private: private.to_vec(),
+        private: private.iter().map(|(_, value)| value.as_str()).collect(),
         names: BTreeMap::new(),
         secrets: secret_values(&mut sections),
     };
+    let secret = private
+        .iter()
+        .filter(|(name, value)| secrecy::is_secret(name, value));
+    sealing
+        .secrets
+        .extend(secret.map(|(_, value)| value.clone()));
     sealing
         .private
         .retain(|value| value.len() >= PRIVATE_BYTES_MIN);
@@ -193,13 +200,18 @@ mod tests {
 configs:
   settings: {{content: 'password = hunter2'}}"
         );
-        let sealed = seal_values(&stack, &["hunter2", "1.2.3", "1"]).unwrap();
+        let private = [("PW", "hunter2"), ("TAG", "1.2.3"), ("COUNT", "1")];
+        let private = private.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let sealed = seal_values(&stack, &private).unwrap();
         for private in ["hunter2", "line", "db://", "sesame"] {
             assert!(!shows_value(&sealed.text, private), "{}", sealed.text);
         }
         assert!(shows_value(&sealed.text, "1.2.3"));
         for (name, value) in &sealed.values {
-            assert_eq!(secrecy::is_secret(name, value), value == "a'b\nline");
+            assert_eq!(
+                secrecy::is_secret(name, value),
+                ["a'b\nline", "hunter2"].contains(&value.as_str())
+            );
         }
         let mut values = sealed.values;
         values.insert("CITY".to_owned(), "bonn".to_owned());

@@ -126,7 +126,9 @@ impl VariableUses {
             let below = |key| [&path[..], &[key]].concat();
             match &node.value {
                 Value::Text(text) if text.contains('$') => {
-                    let expanded = substitute(text, Dialect::Compose, lookup).unwrap_or_default();
+                    let mut expanded =
+                        substitute(text, Dialect::Compose, lookup).unwrap_or_default();
+                    expanded.hide_password(path.last().unwrap_or(&""), text);
                     for read in expanded.reads {
                         self.add(
                             &read.name,

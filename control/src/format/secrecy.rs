@@ -26,7 +26,7 @@ const ORDINARY_WORDS: [&str; 3] = ["BYPASS", "COMPASS", "HOTKEY"];
 /// These count only at the end of a name: `SMTP_AUTH` is a secret, and `AUTH_URL` is none.
 const LAST_WORDS: [&str; 7] = ["AUTH", "COOKIE", "CREDS", "JWT", "PAT", "PEPPER", "SALT"];
 /// A name that ends with one of these says where a secret is.
-const PLACE_WORDS: [&str; 3] = ["FILE", "PATH", "DIR"];
+const PLACE_WORDS: [&str; 4] = ["FILE", "PATH", "DIR", "STDIN"];
 /// A shorter value of a name that ends with `PIN` is the number of a GPIO pin.
 const PIN_BYTES_MIN: usize = 4;
 
@@ -50,6 +50,17 @@ const TOKEN_STARTS: [&str; 16] = [
     "hc-ping.com/",
 ];
 const TOKEN_BYTES_MIN: usize = 12;
+/// The programs that take a password after a flag of one letter, by the starts of their names.
+const SHORT_FLAGS: [(&str, &str); 8] = [
+    ("curl", "-u"),
+    ("login", "-p"),
+    ("mariadb", "-p"),
+    ("mongo", "-p"),
+    ("mosquitto_", "-P"),
+    ("mysql", "-p"),
+    ("redis-cli", "-a"),
+    ("sshpass", "-p"),
+];
 /// The credentials in skep's own advice.
 const PLACEHOLDERS: [&str; 2] = ["USER:PASSWORD", "KEY:SECRET"];
 /// A shorter secret occurs by chance in other words.
@@ -272,21 +283,35 @@ fn named_values(text: &str) -> Vec<Range<usize>> {
         .collect()
 }
 
-/// Finds `--NAME VALUE`.
+/// Finds `--NAME VALUE`, and the values of [`SHORT_FLAGS`].
 fn flag_values(text: &str) -> Vec<Range<usize>> {
-    let value_of = |((_, flag), (start, value)): ((usize, &str), (usize, &str))| {
-        let is_flag = flag.starts_with("--") && !flag.contains('=');
-        if !is_flag || value.starts_with('-') || !is_secret(flag, value) {
-            return None;
-        }
-        let quote = value.chars().next().filter(|first| "\"'".contains(*first));
+    let value_at = |start: usize, word: &str| {
+        let quote = word.chars().next().filter(|first| "\"'".contains(*first));
         let quoted = quote.and_then(|quote| text[start + 1..].find(quote));
-        Some(start..start + quoted.map_or(value.len(), |length| length + 2))
+        start..start + quoted.map_or(word.len(), |length| length + 2)
     };
-    words_at(text)
-        .zip(words_at(text).skip(1))
-        .filter_map(value_of)
-        .collect()
+    let mut values = Vec::new();
+    let mut short_flag = None;
+    let mut previous = "";
+    for (start, word) in words_at(text) {
+        let is_long_flag = previous.starts_with("--") && !previous.contains('=');
+        let is_value = is_long_flag && is_secret(previous, word) || short_flag == Some(previous);
+        if is_value && !word.starts_with('-') {
+            values.push(value_at(start, word));
+        } else if let Some(attached) = short_flag.and_then(|flag| word.strip_prefix(flag)) {
+            values.push(value_at(start + word.len() - attached.len(), attached));
+        } else if let Some((_, flag)) = SHORT_FLAGS.iter().find(|(name, _)| word.starts_with(name))
+        {
+            short_flag = Some(*flag);
+        }
+        previous = word;
+        // A command ends with its line.
+        if text[start + word.len()..].starts_with(['\r', '\n']) {
+            short_flag = None;
+            previous = "";
+        }
+    }
+    values
 }
 
 fn tokens(text: &str) -> Vec<Range<usize>> {
@@ -335,7 +360,7 @@ mod tests {
     }
 
     /// Brackets mark the secrets.
-    const TEXTS: [&str; 36] = [
+    const TEXTS: [&str; 40] = [
         "rest:https://berlin:«hunter2»@host/berlin",
         "postgres://user:«PASSWORD»@host/db",
         "redis://:«hunter2»@cache:6379/0",
@@ -368,7 +393,11 @@ mod tests {
         "invalid field 'a' must be a key=value pair",
         "invalid token: expired",
         "--passphrase-file passphrase",
-        "--password-stdin --username ann",
+        "use --password-stdin now",
+        "login -u ann -p «hunter2» host",
+        "exec db mysqldump -uroot -p«hunter2» shop",
+        "run -p 80:80 mysql",
+        "mysql --token\nrun -p 80:80 web",
         "DB_PASS= is empty",
         "a trailing = ",
         "TOKEN=",

@@ -259,8 +259,7 @@ pub(crate) fn pack(
     bundle_settings.stack = Some(name);
     let contents = Contents::read(&project, &bundle_settings, false)?;
     let env_values = project.env_values();
-    let private: Vec<_> = env_values.iter().map(|(_, value)| value.as_str()).collect();
-    let stack = compose::seal_values(&contents.stack_file, &private)?;
+    let stack = compose::seal_values(&contents.stack_file, &env_values)?;
     project.name_public_values(&stack.text, "they are in keys that cannot be sealed");
     packed.sealed.values = stack.values;
     // A release is known by its bundle's digest, which must therefore change with what is sealed.

@@ -136,7 +136,12 @@ pub(crate) fn refuse(plan: &Plan, before: &Orders, uses: &VariableUses) -> CliRe
                 let sites = lines.entry(format!("{cause}: {loss}")).or_default();
                 sites.extend(group.sites.iter().map(String::as_str));
                 if used.state != VariableState::MissingFile {
-                    example.get_or_insert(used.name.as_str());
+                    // A part of a password has a description in place of its name.
+                    example.get_or_insert(if used.name.contains(' ') {
+                        "NAME"
+                    } else {
+                        &used.name
+                    });
                 }
             }
         }
