@@ -147,6 +147,16 @@ impl Member {
         reports.any(|heard| self.pin.believes(&heard.report))
     }
 
+    /// Returns whether a rekey has yet to shut a former colleague out of the site, whatever other
+    /// state the site has.
+    pub fn is_open_to_leaver(&self) -> bool {
+        match self.pin.protection {
+            Protection::Enrolment => false,
+            Protection::Exposed => true,
+            Protection::Sealed => !self.has_confirmed_seal(),
+        }
+    }
+
     /// Notes a report that is not believed. Nothing else in it is used.
     pub(super) fn hear_claim(&mut self, report: &Report, written_by: i64) {
         if !self.pin.is_claim(report) {

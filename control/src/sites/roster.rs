@@ -270,7 +270,7 @@ impl Member {
 
     /// Has the site try its release and values again if they have failed. Values that are set to
     /// what they were would not change its order.
-    pub fn retry_failed_release(&mut self) {
+    pub(super) fn retry_failed_release(&mut self) {
         let state = self.status(Kind::Release).map(|status| status.state);
         if let Some(job) = self
             .release

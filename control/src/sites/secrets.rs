@@ -67,7 +67,7 @@ impl Release {
     }
 
     /// Returns `None` unless both have numbers.
-    fn is_before(&self, other: &Self) -> Option<bool> {
+    pub fn is_before(&self, other: &Self) -> Option<bool> {
         Some(self.number()? < other.number()?)
     }
 
@@ -267,6 +267,15 @@ impl Roster {
                 accept(&mut member.kept_secrets, key, &member.settings);
             }
         }
+    }
+
+    /// Like [`Self::revived_secrets`], once all waves have opened.
+    pub fn uncovered_secrets(&self, before: &Self) -> SitesBySecret {
+        let mut after = self.clone();
+        for member in after.sites.values_mut() {
+            member.withheld = Withheld::default();
+        }
+        after.revived_secrets(before)
     }
 
     /// Returns the secrets that have other contents than `before` a rollback.

@@ -212,6 +212,20 @@ impl Roster {
         self.deliver(change, earlier, named, plan, now)
     }
 
+    /// Has each site that has failed try again, if a command has named a value or a secret that it
+    /// gets. The site has returned to its earlier ones, although its order is as the command wants.
+    pub fn retry_named(&mut self, named: &Named) {
+        for (site, member) in &mut self.sites {
+            let release = member.release_in(&self.releases);
+            let gets_default = |name: &String| {
+                !member.settings.has(name) && release.is_some_and(|own| own.uses(name))
+            };
+            if named.own.contains_key(site) || named.defaults.iter().any(gets_default) {
+                member.retry_failed_release();
+            }
+        }
+    }
+
     /// Returns the record that undoes the edits since `earlier`.
     fn change_since(&self, earlier: &EarlierSettings, named: &Named) -> Change {
         let mut change = self.new_change(ChangeKind::Values);

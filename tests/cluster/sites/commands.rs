@@ -124,6 +124,11 @@ fn a_command_for_a_site_that_is_off_waits_for_its_services() {
             "berlin paris --filter name=berl --wait -- compose restart none",
         )
         .fails_with("has not succeeded at site berlin");
+
+    let _paris = channel.boot("paris");
+    channel.wait_for("paris", &["running"]);
+    let both = channel.sites("run", "--all --wait -- compose exec web cat /state");
+    assert_eq!(both.ok().matches("  the till is open").count(), 2, "{both}");
 }
 
 #[test]

@@ -5,9 +5,12 @@
 use crate::bundles::NewRelease;
 use crate::directory::Directory;
 use crate::project::reported_platforms;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use skep_bundle::stack_file::StackFile;
 use skep_console::exit::CliResult;
 use skep_control::compose::IMAGE_LABEL;
+use skep_control::format::secrecy;
 use skep_control::model::{FileKind, ServiceSpec};
 use skep_control::sites::{Kind, Member, Release, Roster, Settings, SitesBySecret};
 use skep_control::stack::{
@@ -15,7 +18,7 @@ use skep_control::stack::{
 };
 use skep_images::bundle::Bundle;
 use skep_images::{Digest, Platform, Reference};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 type Table = BTreeMap<String, String>;
 
@@ -43,6 +46,10 @@ pub struct OrderChange {
     pub services: Vec<ServicePlan>,
     /// The variables of `x-skep-site`, and the secrets that no service of the plan names.
     pub details: Vec<Detail>,
+    /// The variables whose passwords change. Unlike secrets, they go back with their release.
+    pub changed_passwords: BTreeSet<String>,
+    /// The new release has a lower number than the earlier one.
+    pub goes_back: bool,
     /// Why the services could not be compared.
     pub unread: Option<String>,
 }
@@ -184,10 +191,64 @@ struct Stack {
 }
 
 /// What is compared of a service.
-#[derive(PartialEq)]
 struct Service {
     spec: ServiceSpec,
     image: Vec<Digest>,
+    /// The secrets in each variable that has some.
+    passwords: BTreeMap<String, Vec<String>>,
+}
+
+/// Returns the secrets in each of a service's variables. One of the site's `values` is secret
+/// under any name.
+fn passwords_of(environment: &[String], values: &Table) -> BTreeMap<String, Vec<String>> {
+    let known = values.iter();
+    let known: Vec<_> = known
+        .flat_map(|(name, value)| secrecy::secrets_of(name, value))
+        .collect();
+    let mut passwords = BTreeMap::new();
+    for (name, value) in environment.iter().filter_map(|entry| entry.split_once('=')) {
+        let mut own = secrecy::secrets_of(name, value);
+        own.extend(known.iter().filter(|secret| value.contains(**secret)));
+        own.retain(|secret| !secret.is_empty());
+        if !own.is_empty() {
+            passwords.insert(
+                name.to_owned(),
+                own.into_iter().map(str::to_owned).collect(),
+            );
+        }
+    }
+    passwords
+}
+
+fn changed_passwords(
+    before: &BTreeMap<String, Service>,
+    after: &BTreeMap<String, Service>,
+) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for (service, new) in after {
+        for (name, passwords) in &new.passwords {
+            let old = before.get(service).and_then(|old| old.passwords.get(name));
+            if old.is_some_and(|old| old != passwords) {
+                names.insert(name.clone());
+            }
+        }
+    }
+    names
+}
+
+/// `echo "$UNSET" >FILE` makes a secret that has only a line end.
+fn mark_blank_secrets(change: &mut OrderChange, secrets: &Table) {
+    let of_services = change.services.iter_mut();
+    let details = of_services.flat_map(|service| &mut service.details);
+    for detail in details.chain(&mut change.details) {
+        if let Some(key) = detail.entry.as_ref().filter(|_| detail.key == "secrets")
+            && let Some(Ok(content)) = secrets.get(key).map(|content| STANDARD.decode(content))
+            && content.trim_ascii().is_empty()
+            && !detail.is_added
+        {
+            detail.phrase = format!("secret {key} emptied");
+        }
+    }
 }
 
 fn reference(name: &str) -> Option<Reference> {
@@ -248,7 +309,15 @@ impl Stack {
                 .and_then(|name| reference(name));
             let own = self.images.iter().filter(|(name, _)| *name == wanted);
             let image = own.map(|(_, id)| *id).collect();
-            services.insert(short(&spec.name), Service { spec, image });
+            let passwords = passwords_of(&spec.task_template.container_spec.env, &values);
+            services.insert(
+                short(&spec.name),
+                Service {
+                    spec,
+                    image,
+                    passwords,
+                },
+            );
         }
         Ok(services)
     }
@@ -304,7 +373,9 @@ impl Stacks<'_> {
             .and_then(|earlier| Ok((earlier, later?)))
         {
             Ok((earlier, later)) => {
-                change.services = compare_services(earlier.unwrap_or_default(), later)
+                let earlier = earlier.unwrap_or_default();
+                change.changed_passwords = changed_passwords(&earlier, &later);
+                change.services = compare_services(earlier, later);
             }
             Err(reason) => change.unread = Some(reason),
         }
@@ -317,6 +388,10 @@ impl Stacks<'_> {
             &new.values,
         ));
         change.details = details;
+        mark_blank_secrets(&mut change, &new.secrets);
+        let left = old.and_then(|old| before.release(&old.digest));
+        let releases = left.zip(after.release(&new.digest));
+        change.goes_back = releases.is_some_and(|(left, next)| next.is_before(left) == Some(true));
         change
     }
 }
@@ -464,7 +539,7 @@ fn compare_services(
             });
             continue;
         };
-        let change = if old == service {
+        let change = if old.spec == service.spec && old.image == service.image {
             ServiceChange::Unchanged
         } else if old.image == service.image {
             ServiceChange::NewSettings

@@ -101,12 +101,22 @@ pub(crate) fn read_or_warn(directory: &mut Directory, only: Option<&[&str]>) {
 /// # Errors
 /// The server does not serve all requests. What could be read is added even so.
 pub(crate) fn read(directory: &mut Directory, only: Option<&[&str]>) -> CliResult {
+    // A colleague's command may have been the one that read a site's answers first.
+    read_with(directory, only, only.is_some_and(|only| only.len() == 1))
+}
+
+/// With `wants_answers`, it also reads the output of the sites' last commands.
+pub(crate) fn read_with(
+    directory: &mut Directory,
+    only: Option<&[&str]>,
+    wants_answers: bool,
+) -> CliResult {
     directory.has_read_reports = true;
     let mut failure = None;
     // Sites go on reporting while this reads, so a report's age counts only up to the start.
     directory.now = time::own_now().seconds;
     let signer = Arc::new(Signer::of(&directory.roster)?);
-    let mut all = find_all(directory, only, &signer);
+    let mut all = find_all(directory, only, wants_answers, &signer);
     blame_broken_files(directory, &mut all);
     let total = all.len();
     let mut unread = 0;
@@ -194,6 +204,7 @@ fn blame_broken_files(directory: &Directory, all: &mut [(String, Found)]) {
 fn find_all(
     directory: &Directory,
     only: Option<&[&str]>,
+    wants_answers: bool,
     signer: &Arc<Signer>,
 ) -> Vec<(String, Found)> {
     let sites = directory.roster.sites.iter();
@@ -201,8 +212,6 @@ fn find_all(
     let sites: Vec<_> = sites.filter(|(name, _)| is_wanted(name)).collect();
     let public = directory.public();
     let [url, former_url] = directory.report_urls();
-    // A colleague's command may have been the one that read a site's answers first.
-    let wants_answers = only.is_some_and(|only| only.len() == 1);
     let next = AtomicUsize::new(0);
     let failures = AtomicUsize::new(0);
     let backoff = Arc::<Backoff>::default();

@@ -63,8 +63,8 @@ pub fn wait(
         some_sites(&ids.keys().collect::<Vec<_>>())
     ));
     loop {
-        let only = ids.keys().next().filter(|_| ids.len() == 1);
-        let survey = Survey::read(dir, only.map(String::as_str))?;
+        let names: Vec<_> = waiting.keys().map(String::as_str).collect();
+        let survey = Survey::read_answers(dir, &names)?;
         let mut pause_seconds = PAUSE_SECONDS_MAX;
         let mut left = BTreeMap::new();
         for site in survey.sites(&Filter::default()) {

@@ -8,7 +8,7 @@ use crate::sharing::{OnConflict, change_with_upload};
 use crate::waves::{self, RolloutOptions, RolloutStatus};
 use crate::{check, jobs, reports, survey};
 use skep_console::exit::{self, CliResult, Exit};
-use skep_control::sites::{Kind, Named, RolloutPlan, Settings, SiteState};
+use skep_control::sites::{Kind, Named, RolloutPlan, Roster, Settings, SiteState};
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -110,6 +110,7 @@ fn change_settings(
 ) -> CliResult<Option<RolloutStatus>> {
     let before = Orders::present(&directory.roster);
     let earlier = directory.roster.earlier_settings();
+    let before_unset = (!options.unset.is_empty()).then(|| directory.roster.clone());
     let values = apply(directory, changes, options.unset)?;
     let has_values = !values.defaults.is_empty() || !values.own.is_empty();
     let names: Vec<_> = match changes {
@@ -128,26 +129,28 @@ fn change_settings(
     let is_at_once = plan.is_none();
     if !is_at_once {
         reports::read_or_warn(directory, None);
-    } else if let Changes::Sites(named) = changes
-        && has_values
-        && directory.shared.is_some()
-    {
-        reports::read_or_warn(directory, Some(&named.sorted_names()));
+    } else if has_values && directory.shared.is_some() {
+        let only = match changes {
+            Changes::Sites(named) => Some(named.sorted_names()),
+            Changes::Defaults(_) => None,
+        };
+        reports::read_or_warn(directory, only.as_deref());
     }
     let jobs_before = jobs::snapshot(directory);
     let rollout_before = directory.roster.rollout.clone();
     directory
         .roster
         .change_values(&earlier, &values, plan, directory.now)?;
-    if is_at_once {
-        for name in values.own.keys() {
-            directory.member_mut(name)?.retry_failed_release();
-        }
+    let has_new_rollout = !is_at_once && directory.roster.rollout != rollout_before;
+    if !has_new_rollout {
+        directory.roster.retry_named(&values);
+    }
+    if let Some(roster) = &before_unset {
+        warn_of_uncovered_secrets(directory, roster, options.unset);
     }
     if options.rollout.is_forced {
         overtake(directory, &names)?;
     }
-    let has_new_rollout = !is_at_once && directory.roster.rollout != rollout_before;
     if has_new_rollout {
         let after = Orders::rolled_out(&directory.roster);
         let plan = Plan::between(directory, &before, &after, None);
@@ -164,6 +167,19 @@ fn change_settings(
     options.preview.publish(directory)?;
     jobs::warn_of_windows(directory, &jobs_before);
     Ok(has_new_rollout.then(|| RolloutStatus::of(directory)))
+}
+
+/// A secret that is unset may have hidden one that was revoked.
+fn warn_of_uncovered_secrets(directory: &Directory, before: &Roster, unset: &[String]) {
+    for (key, sites) in directory.roster.uncovered_secrets(before) {
+        if unset.contains(&key) {
+            exit::warn(&format!(
+                "WARNING: the secret {key} of the project or of the defaults holds again at {}. If you \
+                 have revoked that one, set another with --secret {key}=FILE",
+                crate::some_sites(&sites)
+            ));
+        }
+    }
 }
 
 /// Lets this directory's orders replace those that these sites have from a newer copy of it.

@@ -38,6 +38,18 @@ impl<'a> Survey<'a> {
         })
     }
 
+    /// Reads the reports of these sites, whose names are sorted, with the output of their commands.
+    pub(crate) fn read_answers(dir: &Path, names: &[&str]) -> CliResult<Self> {
+        let mut directory = Directory::open_offline(dir, None)?;
+        let reading = reports::read_with(&mut directory, Some(names), true);
+        directory.save_roster()?;
+        Ok(Self {
+            directory,
+            only: None,
+            reading,
+        })
+    }
+
     pub fn roster(&self) -> &Roster {
         &self.directory.roster
     }
@@ -128,6 +140,8 @@ impl<'a> Site<'a> {
     pub(crate) fn has(&self, key: &str, value: &str) -> bool {
         match key {
             "name" => self.name.contains(value),
+            // A worse state must not hide that a rekey is unfinished.
+            "state" if value == SiteState::Exposed.as_str() => self.member.is_open_to_leaver(),
             "state" => self.standing.state.as_str() == value,
             "trouble" => self.has_trouble().to_string() == value,
             "release" => self.release() == value,

@@ -249,3 +249,19 @@ fn a_site_that_misses_a_move_and_a_rekey_gets_its_order_at_the_former_server() {
     rekey(&owner);
     assert!(former.files("orders") == owner.public("orders"));
 }
+
+#[test]
+fn the_filter_for_exposed_sites_finds_each_that_a_rekey_has_not_reached() {
+    let owner = Owner::with_sticks(&["confirmed", "off", "unreported"]);
+    let mut confirmed = Card::new(&owner, "confirmed");
+    confirmed.visit(&owner);
+    Card::new(&owner, "off").visit(&owner);
+    rekey(&owner);
+    confirmed.visit(&owner);
+    let survey = Survey::read(&owner.dir, None).unwrap();
+    let filter = ["state=exposed".to_owned()];
+    let sites = survey.sites(&Filter::parse(&filter).unwrap());
+    let mut names: Vec<_> = sites.iter().map(|site| site.name).collect();
+    names.sort_unstable();
+    assert_eq!(names, ["off", "unreported"]);
+}

@@ -7,7 +7,7 @@ use crate::members::{self, NamedSites};
 use crate::plan::Preview;
 use crate::release::Secrecy;
 use crate::rollouts::{self, Pin, PinOptions};
-use crate::{removal, settings};
+use crate::{removal, set, settings};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use skep_console::exit::CliResult;
@@ -255,4 +255,62 @@ fn a_row_of_sums_is_a_site_only_if_that_was_added_by_name() {
         members::add(&owner.dir, &named).unwrap().names,
         ["ayr", "bath"]
     );
+}
+
+#[test]
+fn a_plan_names_a_password_that_goes_back_and_a_secret_that_is_blank() {
+    for (variable, is_password) in [
+        ("DB_PASS: $VALUE", true),
+        ("DB: $PW", true),
+        ("DB: 'db://shop:${VALUE}@db'", true),
+        ("DB: $VALUE", false),
+    ] {
+        let server = WebDav::start();
+        let owner = Owner::sharing(&server, &["berlin"]);
+        let project = format!("services: {{web: {{image: IMAGE, environment: {{{variable}}}}}}}");
+        for number in 1..=2 {
+            owner.write(".env", &format!("PW=hunter{number}\nVALUE=sesame{number}"));
+            release(&owner, &project).unwrap();
+            assert!(!owner.planned.borrow().groups[0].change.goes_back);
+            owner.report(&server, "berlin", JobState::Running);
+        }
+        roll_back(&owner, false, false).unwrap();
+        let change = owner.planned.take().groups.remove(0).change;
+        assert!(change.goes_back);
+        assert_eq!(
+            !change.changed_passwords.is_empty(),
+            is_password,
+            "{variable}"
+        );
+    }
+
+    let server = WebDav::start();
+    let owner = with_replaced_token(&server);
+    owner.write("token.txt", "\n");
+    release(&owner, WITH_TOKEN).unwrap();
+    assert_eq!(planned(&owner), ["web secret token emptied"]);
+}
+
+#[test]
+fn a_site_that_has_failed_tries_again_however_its_secret_is_set_again() {
+    for waves in [None, Some("100%"), Some("1,100%")] {
+        let server = WebDav::start();
+        let owner = with_replaced_token(&server);
+        let mut defaults = Settings::default();
+        settings::set_secret_bytes(&mut defaults, "token", b"third");
+        let changes = set::Changes::Defaults(defaults);
+        set::set(&owner.dir, &changes, &set::SetOptions::default()).unwrap();
+        let mut options = set::SetOptions::default();
+        options.rollout.waves = waves;
+        for (state, is_retried) in [(JobState::Running, false), (JobState::Failed, true)] {
+            owner.report(&server, "berlin", state);
+            let serial = owner.order("berlin").serial;
+            set::set(&owner.dir, &changes, &options).unwrap();
+            assert_eq!(
+                owner.order("berlin").serial > serial,
+                is_retried,
+                "{waves:?}"
+            );
+        }
+    }
 }

@@ -16,6 +16,7 @@ use std::path::Path;
 pub(super) struct PrintedReview<'a> {
     dir: &'a Path,
     is_dry_run: bool,
+    is_rollback: bool,
 }
 
 pub(super) fn print_dry_run() -> CliResult {
@@ -27,6 +28,30 @@ impl<'a> PrintedReview<'a> {
         Self {
             dir: super::dir(inv),
             is_dry_run: inv.flags.bool("dry-run"),
+            is_rollback: false,
+        }
+    }
+
+    pub(super) fn of_rollback(inv: &'a Invocation) -> Self {
+        Self {
+            is_rollback: true,
+            ..Self::of(inv)
+        }
+    }
+
+    fn warn_of_old_passwords(&self, Group { sites, change }: &Group) {
+        let names: Vec<_> = change
+            .changed_passwords
+            .iter()
+            .map(String::as_str)
+            .collect();
+        if !names.is_empty() && (self.is_rollback || change.goes_back) {
+            exit::warn(&format!(
+                "WARNING: the earlier password in the variable {} comes back at {}. If you have revoked \
+                 it, release or set the new one again",
+                some_of(&names),
+                some_sites(sites)
+            ));
         }
     }
 
@@ -67,6 +92,7 @@ impl Review for PrintedReview<'_> {
     fn plan(&self, plan: &Plan, release: Option<&ReleaseNotes<'_>>) -> CliResult {
         for group in &plan.groups {
             print_group(group, release)?;
+            self.warn_of_old_passwords(group);
         }
         print_secrets(plan)?;
         let services = plan.groups.iter().flat_map(|group| &group.change.services);

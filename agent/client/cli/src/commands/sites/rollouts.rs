@@ -58,7 +58,7 @@ pub(super) fn roll_back(inv: &Invocation) -> CliResult {
         gives_old_secrets: inv.flags.bool("old-secrets"),
         ignores_windows: inv.flags.bool("now"),
     };
-    let review = PrintedReview::of(inv);
+    let review = PrintedReview::of_rollback(inv);
     let rolled_back = rollouts::roll_back(dir(inv), rollback, review.preview())?;
     if inv.flags.bool("dry-run") {
         let words = match &rolled_back.undone {
