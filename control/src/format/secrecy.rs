@@ -263,10 +263,10 @@ fn named_values(text: &str) -> Vec<Range<usize>> {
                 Some(quote)
             }
             (_, Some('?')) => Some('&'),
-            (_, Some(separator @ ('&' | ';' | ','))) => Some(separator),
+            (_, Some(separator @ ('&' | ';' | ',' | '\''))) => Some(separator),
             _ => None,
         };
-        let limit = if rest.starts_with(['"', '\'']) {
+        let limit = if rest.starts_with(['"', '\'']) || before.ends_with('\'') {
             start + text[start..].lines().next().map_or(0, str::len)
         } else {
             word_end(text, start)
@@ -360,7 +360,7 @@ mod tests {
     }
 
     /// Brackets mark the secrets.
-    const TEXTS: [&str; 40] = [
+    const TEXTS: [&str; 41] = [
         "rest:https://berlin:«hunter2»@host/berlin",
         "postgres://user:«PASSWORD»@host/db",
         "redis://:«hunter2»@cache:6379/0",
@@ -374,6 +374,7 @@ mod tests {
         "Server=db;Pwd=«a,b&c»;Timeout=3",
         "host=db password=«a;b» user=shop",
         "username=me,password=«hunter2»,vers=3.0",
+        "run -e 'DB_PASS=«two words»' web",
         "env DB_PASS='«two words»' run",
         r#"{"user": "ann", "apiKey": "«a b»", "port": 1}"#,
         "redis-server --requirepass «hunter2» --port 1",

@@ -89,6 +89,10 @@ impl Alerts {
         self.outbox.clone()
     }
 
+    pub fn has_unsent(&self) -> bool {
+        !self.outbox.is_empty()
+    }
+
     /// Ends a claim. The next command sends the messages that are not `done`.
     pub fn conclude(&mut self, done: &[Notice]) {
         self.outbox.retain(|notice| !done.contains(notice));

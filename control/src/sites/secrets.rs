@@ -1,12 +1,12 @@
 //! Keeps a secret that was replaced from coming back, because it may have been revoked.
 //!
 //! The rule: a site that goes back to an earlier release keeps each secret that its order had, unless
-//! the owner asks for the old ones. To undo a change of values is to bring its secrets back, so the
+//! the owner asks for the old ones, or the release that it leaves has never worked. To undo a change of values is to bring its secrets back, so the
 //! owner must ask for that too.
 
 use super::*;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The most earlier contents of one secret that are remembered.
 const REPLACED_MAX: usize = 16;
@@ -81,6 +81,11 @@ impl Release {
 }
 
 impl Member {
+    pub(super) fn has_failed_job(&self) -> bool {
+        let status = self.status(Kind::Release);
+        status.is_some_and(|status| status.state == JobState::Failed)
+    }
+
     /// Returns the secrets that the site gets in place of those that a release and `settings` offer.
     pub fn kept_with(&self, release: &Release, settings: &Settings) -> Secrets {
         let mut secrets = Secrets::new();
@@ -173,13 +178,56 @@ impl Roster {
         }
     }
 
+    /// Returns the releases that have failed at some site, and that none runs. Their secrets may be
+    /// the cause, and have replaced nothing.
+    fn unproven_releases(&self) -> BTreeSet<String> {
+        let members = || self.sites.values();
+        let failed = members().filter(|member| member.has_failed_job());
+        let mut unproven: BTreeSet<_> = failed
+            .filter_map(|member| Some(member.release.as_ref()?.target.clone()))
+            .collect();
+        for running in members().filter_map(Member::running) {
+            unproven.remove(running);
+        }
+        unproven
+    }
+
+    /// Returns the secrets that a site keeps if it goes back.
+    fn proven_secrets_at(&self, name: &str, unproven: &BTreeSet<String>) -> Present {
+        let member = self.sites.get(name);
+        let Some(member) = member.filter(|member| {
+            member
+                .release
+                .iter()
+                .any(|job| unproven.contains(&job.target))
+        }) else {
+            return self.secrets_at(name);
+        };
+        let none = Settings::default();
+        let running = member
+            .running()
+            .and_then(|digest| self.releases.get(digest));
+        let mut present = Present::default();
+        if let Some(running) = running {
+            present.of_release = running.offered_secrets(&none);
+            present.of_release.extend(member.kept_with(running, &none));
+        }
+        present
+    }
+
     /// Has each site keep the secrets that it had `before` a release was undone.
     pub(super) fn keep_secrets_of(&mut self, before: &Self) {
+        let unproven = before.unproven_releases();
         let mut sites = std::mem::take(&mut self.sites);
         for (name, member) in &mut sites {
             if let Some(release) = member.release_in(&self.releases) {
                 let settings = self.settings_of(member);
-                member.keep_all(&before.secrets_at(name), release, &settings, true);
+                member.keep_all(
+                    &before.proven_secrets_at(name, &unproven),
+                    release,
+                    &settings,
+                    true,
+                );
             }
         }
         self.sites = sites;
@@ -191,8 +239,9 @@ impl Roster {
         let Some(release) = self.releases.get(target).cloned() else {
             return;
         };
+        let unproven = self.unproven_releases();
         for name in names {
-            let present = self.secrets_at(name);
+            let present = self.proven_secrets_at(name, &unproven);
             let settings = self.sites.get(name).map(|member| self.settings_of(member));
             let settings = settings.unwrap_or_default();
             let Some(member) = self.sites.get_mut(name) else {
@@ -282,6 +331,10 @@ impl Roster {
     pub fn revived_secrets(&self, before: &Self) -> SitesBySecret {
         let mut revived = SitesBySecret::new();
         for name in self.sites.keys() {
+            // Such a site has returned to its earlier secrets by itself.
+            if before.sites.get(name).is_some_and(Member::has_failed_job) {
+                continue;
+            }
             let present = before.secrets_at(name).all;
             for (key, content) in self.secrets_at(name).all {
                 if present.get(&key).is_some_and(|own| *own != content) {

@@ -21,6 +21,54 @@ pub(super) struct Tally<'a> {
 impl Roster {
     /// Returns one line on the rollout: how far it is, and what it waits for.
     pub fn describe_rollout(&self, now: i64) -> Option<String> {
+        let sentences = [self.describe_waves(now), self.describe_late_values()];
+        let sentences: Vec<_> = sentences.into_iter().flatten().collect();
+        (!sentences.is_empty()).then(|| sentences.join(" "))
+    }
+
+    /// Returns the sites that run their release, and whose newest values have one of these states.
+    /// Values that all sites get at once have no rollout that would follow them.
+    fn sites_with_values_in(&self, states: &[Option<JobState>]) -> Vec<&str> {
+        if !self.changes.last().is_some_and(Change::is_of_values) {
+            return Vec::new();
+        }
+        let sites = self.sites.iter().filter(|(_, member)| {
+            let target = member.release.as_ref().map(|job| job.target.as_str());
+            let state = member.status(Kind::Release).map(|status| status.state);
+            target.is_some() && member.running() == target && states.contains(&state)
+        });
+        sites.map(|(name, _)| name.as_str()).collect()
+    }
+
+    /// Returns whether values or secrets that were given at once have failed at some site.
+    pub fn has_failed_values(&self) -> bool {
+        let last = self.changes.last();
+        last.is_some_and(|change| change.kind == ChangeKind::Values)
+            && !self
+                .sites_with_values_in(&[Some(JobState::Failed)])
+                .is_empty()
+    }
+
+    /// An owner may be about to revoke a secret that these sites still use.
+    fn describe_late_values(&self) -> Option<String> {
+        let has_waves = |own: &Rollout| own.is_of_values() && !own.is_complete;
+        if self.rollout.as_ref().is_some_and(has_waves) {
+            return None;
+        }
+        let failed = self.sites_with_values_in(&[Some(JobState::Failed)]);
+        let pending = [None, Some(JobState::Waiting), Some(JobState::Deploying)];
+        let pending = self.sites_with_values_in(&pending);
+        let parts = [("have failed", failed), ("are unconfirmed", pending)];
+        let parts: Vec<_> = parts
+            .iter()
+            .filter(|(_, sites)| !sites.is_empty())
+            .map(|(verb, sites)| format!("{verb} at {}", some_of(sites)))
+            .collect();
+        (!parts.is_empty())
+            .then(|| format!("The newest values and secrets {}.", parts.join(", and ")))
+    }
+
+    fn describe_waves(&self, now: i64) -> Option<String> {
         let rollout = self.rollout.as_ref()?;
         let name = self.name_of_rollout(rollout);
         let name = match name.strip_prefix("the ").filter(|_| rollout.is_of_values()) {

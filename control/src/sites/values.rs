@@ -214,16 +214,21 @@ impl Roster {
 
     /// Has each site that has failed try again, if a command has named a value or a secret that it
     /// gets. The site has returned to its earlier ones, although its order is as the command wants.
-    pub fn retry_named(&mut self, named: &Named) {
+    /// Returns their names.
+    pub fn retry_named(&mut self, named: &Named) -> Vec<String> {
+        let mut retried = Vec::new();
         for (site, member) in &mut self.sites {
             let release = member.release_in(&self.releases);
             let gets_default = |name: &String| {
                 !member.settings.has(name) && release.is_some_and(|own| own.uses(name))
             };
-            if named.own.contains_key(site) || named.defaults.iter().any(gets_default) {
+            let is_named = named.own.contains_key(site) || named.defaults.iter().any(gets_default);
+            if is_named && member.has_failed_job() {
                 member.retry_failed_release();
+                retried.push(site.clone());
             }
         }
+        retried
     }
 
     /// Returns the record that undoes the edits since `earlier`.

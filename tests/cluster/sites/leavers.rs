@@ -110,11 +110,11 @@ fn a_leavers_board_gets_no_new_secret_and_the_owners_gets_it_once_accepted() {
         "berlin",
         &format!("access create owner --role admin -o {file}"),
     );
-    let shown = channel.run_at(
-        "berlin",
-        &format!("run --rm -v {file}:/key:ro busybox cat /key"),
-    );
-    assert!(has_key() && shown.contains("PRIVATE KEY"), "{shown}");
+    let print = format!("berlin --wait -- run --rm -v {file}:/key:ro busybox cat /key");
+    let printed = channel.sites("run", &print);
+    let key = std::fs::read_to_string(&file).unwrap();
+    assert!(has_key() && printed.ok().contains(key.trim()), "{printed}");
+    assert!(!channel.sites("ls", "berlin").out.contains(key.trim()));
 
     // The new card starts at the owner's desk.
     drop(board);

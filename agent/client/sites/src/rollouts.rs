@@ -99,7 +99,7 @@ pub fn roll_back(dir: &Path, rollback: Rollback, preview: Preview<'_>) -> CliRes
         preview.show(directory, &Orders::present(&before))?;
         if let Undone::Values(words) = &undone {
             if !rollback.gives_old_secrets {
-                refuse_old_secrets(directory, &before, words, preview)?;
+                refuse_old_secrets(directory, &before, words)?;
             }
             jobs::number_new_values(directory, &jobs_before, rollback.ignores_windows)?;
         }
@@ -113,13 +113,8 @@ pub fn roll_back(dir: &Path, rollback: Rollback, preview: Preview<'_>) -> CliRes
     })
 }
 
-/// Stops the rollback of a change that has replaced a secret. A dry run only says so.
-fn refuse_old_secrets(
-    directory: &Directory,
-    before: &Roster,
-    change: &str,
-    preview: Preview<'_>,
-) -> CliResult {
+/// Stops the rollback of a change that has replaced a secret.
+fn refuse_old_secrets(directory: &Directory, before: &Roster, change: &str) -> CliResult {
     let revived = directory.roster.revived_secrets(before).into_iter();
     let revived: Vec<_> = revived
         .map(|(key, sites)| format!("the replaced secret {key} back to {}", some_sites(&sites)))
@@ -127,17 +122,11 @@ fn refuse_old_secrets(
     if revived.is_empty() {
         return Ok(());
     }
-    let reason = format!(
+    Err(Exit::failure(format!(
         "undoing {change} brings {}: give --old-secrets if you want that, or --release to undo only \
-         the last release",
+         the last release. Nothing was changed",
         revived.join(", and ")
-    );
-    if preview.is_dry_run {
-        exit::warn(&format!("WARNING: {reason}"));
-        Ok(())
-    } else {
-        Err(format!("{reason}. Nothing was changed").into())
-    }
+    )))
 }
 
 /// Checks the rollback of a release, and returns the sites by the release that they go back to.

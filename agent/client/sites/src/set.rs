@@ -143,7 +143,14 @@ fn change_settings(
         .change_values(&earlier, &values, plan, directory.now)?;
     let has_new_rollout = !is_at_once && directory.roster.rollout != rollout_before;
     if !has_new_rollout {
-        directory.roster.retry_named(&values);
+        let retried = directory.roster.retry_named(&values);
+        if !retried.is_empty() {
+            let sites = crate::some_sites(&retried);
+            exit::warn(&format!("This has {sites} try again after a failure."));
+        }
+    }
+    if has_values {
+        survey::warn_of_exposure(&directory.roster, &directory.path);
     }
     if let Some(roster) = &before_unset {
         warn_of_uncovered_secrets(directory, roster, options.unset);

@@ -20,6 +20,8 @@ pub struct Stepped {
     /// What changes for the sites that have confirmed a halt.
     pub plan: Plan,
     pub alerts_sent: usize,
+    /// Another step has claimed alerts, and has not sent them yet.
+    pub has_held_alerts: bool,
     /// One of the reports that this step has refused.
     pub refused_report: Option<RefusedReport>,
     /// What has failed all the same: an alert, the reading of the reports, or the server's files.
@@ -88,6 +90,7 @@ pub fn step(dir: &Path) -> CliResult<Stepped> {
             plan,
             rollout: RolloutStatus::of(directory),
             alerts_sent: 0,
+            has_held_alerts: notices.is_empty() && directory.roster.alerts.has_unsent(),
             refused_report: refused_report(directory).filter(|_| read.is_ok()),
             failure: read.and_then(|()| check_channel(directory)).err(),
         };

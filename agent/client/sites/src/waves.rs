@@ -114,6 +114,8 @@ pub struct RolloutStatus {
     /// `None` if the roster has no rollout.
     pub description: Option<String>,
     pub is_halted: bool,
+    /// Values or secrets that were given at once have failed at some site.
+    pub has_failed_values: bool,
 }
 
 impl RolloutStatus {
@@ -121,6 +123,7 @@ impl RolloutStatus {
         Self {
             description: directory.roster.describe_rollout(directory.now),
             is_halted: directory.roster.is_halted(),
+            has_failed_values: directory.roster.has_failed_values(),
         }
     }
 }

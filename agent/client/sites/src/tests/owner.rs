@@ -247,6 +247,21 @@ impl Owner {
         self.order(site).deployment.unwrap().job.name
     }
 
+    /// Has a site report that its job has failed, and that it still runs the release of its last report.
+    pub(super) fn report_failure(&self, server: &WebDav, site: &str) {
+        let path = skep_channel::report_path(site);
+        let enrolment = self.enrolment(site);
+        let read = || skep_channel::open_report(&server.state().files[&path], site, &enrolment.key);
+        let running = read().unwrap().running;
+        self.report(server, site, JobState::Failed);
+        let report = Report {
+            running,
+            ..read().unwrap()
+        };
+        let file = skep_channel::seal_report(&enrolment, report).unwrap();
+        server.state().files.insert(path, file);
+    }
+
     /// Has a site report the `state` of the release in its order.
     pub(super) fn report(&self, server: &WebDav, site: &str, state: JobState) {
         let order = self.order(site);

@@ -314,3 +314,47 @@ fn a_site_that_has_failed_tries_again_however_its_secret_is_set_again() {
         }
     }
 }
+
+#[test]
+fn a_secret_that_has_never_worked_is_not_kept() {
+    let ways: [fn(&Owner); 2] = [
+        |owner| roll_back(owner, false, false).unwrap(),
+        |owner| {
+            owner.write("token.txt", "leaked");
+            release(owner, WITH_TOKEN).unwrap();
+        },
+    ];
+    for go_back in ways {
+        let server = WebDav::start();
+        let owner = with_replaced_token(&server);
+        owner.report_failure(&server, "berlin");
+        go_back(&owner);
+        assert_eq!(token(&owner, "berlin"), "leaked");
+    }
+}
+
+#[test]
+fn a_step_names_the_sites_that_lack_a_secret_which_all_got_at_once() {
+    let server = WebDav::start();
+    let owner = with_replaced_token(&server);
+    owner.report(&server, "berlin", JobState::Running);
+    set_token(&owner, "third");
+    let late = owner.step().unwrap();
+    assert!(!late.has_failed_values);
+    assert!(
+        late.description
+            .unwrap()
+            .ends_with("are unconfirmed at berlin.")
+    );
+    owner.report_failure(&server, "berlin");
+    let failed = owner.step().unwrap();
+    assert!(failed.has_failed_values);
+    assert!(
+        failed
+            .description
+            .unwrap()
+            .ends_with("have failed at berlin.")
+    );
+    roll_back(&owner, false, false).unwrap();
+    assert_eq!(token(&owner, "berlin"), "new");
+}

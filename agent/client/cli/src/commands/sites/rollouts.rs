@@ -36,6 +36,12 @@ pub(super) fn step(inv: &Invocation) -> CliResult {
             printable(&report.reason)
         ));
     }
+    if stepped.has_held_alerts {
+        exit::warn(
+            "WARNING: alerts wait, because another step has begun to send them. If that one has \
+             failed, a step sends them five minutes after it.",
+        );
+    }
     match stepped.alerts_sent {
         0 => {}
         1 => exit::print_line("Sent 1 alert.")?,
@@ -43,7 +49,9 @@ pub(super) fn step(inv: &Invocation) -> CliResult {
     }
     match stepped.failure {
         Some(failure) => Err(failure),
-        None if stepped.rollout.is_halted => Err(Exit::quiet(1)),
+        None if stepped.rollout.is_halted || stepped.rollout.has_failed_values => {
+            Err(Exit::quiet(1))
+        }
         None => Ok(()),
     }
 }
