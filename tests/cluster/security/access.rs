@@ -176,6 +176,10 @@ fn node_routes_between_its_links_only_with_ip_forward_no_drop() {
         node.load("busybox");
         let ping = ["busybox", "ping", "-c", "1", "-W", "2", "10.99.0.2"];
         node.skep(&[&["run", "--rm"], &ping[..]].concat()).ok();
+        lan.run(&["bash", "-c", "echo lease >/dev/udp/10.99.0.2/68"])
+            .ok();
+        let doctor = node.skep(&["doctor"]);
+        assert!(!doctor.out.contains("--ip-forward-no-drop"), "{doctor}");
         assert_eq!(lan.run(&ping).code == 0, routes);
         let doctor = node.skep(&["doctor"]);
         let names_flag = doctor.out.contains("--ip-forward-no-drop");

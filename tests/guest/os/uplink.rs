@@ -97,6 +97,29 @@ fn a_change_counts_only_if_what_worked_still_works() {
     );
 }
 
+#[test]
+fn a_second_link_does_not_get_the_default_route_by_a_change_or_its_undo() {
+    let mut board = Board::alone(System::Trixie);
+    let mut router = None;
+    set_router(&mut board, &mut router, Some(HOME));
+    board
+        .root(
+            "ip link add eth7 type veth peer name camera; ip link set camera up
+             nmcli connection add type ethernet ifname eth7 con-name camera ip4 10.88.0.2/24 gw4 10.88.0.1
+             nmcli connection up camera",
+        )
+        .ok();
+    let without_gateway = CABLE.replace("gateway=10.77.0.254", "gateway=10.77.0.253");
+    for (profile, code) in [(without_gateway.as_str(), 1), (CABLE, 0)] {
+        board.write_profiles(&[("cable", profile)]);
+        board.sh("skep os apply os").exits(code);
+        board.wait_until(
+            "eth0 has the first of two default routes",
+            "ip route show default | xargs | grep 'dev eth0.*dev eth7'",
+        );
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 enum Event {
     Router(Option<u8>),

@@ -5,7 +5,7 @@
 //! agent. Where forwarding was on already, the operator's rules decide.
 
 use crate::firewall::FORWARD_CHAIN;
-use crate::kernel::nft::{Chain, Expression, Family, Firewall, Rule, Ruleset};
+use crate::kernel::nft::{Chain, Expression, Family, Firewall, Protocol, Rule, Ruleset};
 use crate::kernel::sysctl;
 use crate::state_dir::StateDir;
 use crate::store::config::NetworkConfig;
@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The chain that counts and drops the packets between the node's own links.
 const REFUSED_CHAIN: &str = "not-a-router";
+const DHCP_CLIENT_PORT: u16 = 68;
 
 /// Returns a warning if packets between the node's own links were dropped since the host's table
 /// last changed. A hotspot or VPN may have started after the agent.
@@ -106,7 +107,16 @@ impl Forwarding {
         ruleset.chains.push(Chain {
             name: REFUSED_CHAIN.into(),
             base: None,
-            rules: vec![vec![Expression::Count, Expression::Drop]],
+            rules: vec![
+                // A DHCP server addresses its reply to a lease that the node does not have yet, so
+                // the kernel would route that. No other host has sent it through the node.
+                vec![
+                    Expression::Protocol(Protocol::Udp),
+                    Expression::DestinationPort(DHCP_CLIENT_PORT),
+                    Expression::Drop,
+                ],
+                vec![Expression::Count, Expression::Drop],
+            ],
         });
     }
 

@@ -21,7 +21,7 @@ pub(crate) struct Route {
     pub(crate) device: String,
     /// Unspecified for a link that has only one other end, such as a modem's.
     pub(crate) gateway: IpAddr,
-    metric: u32,
+    pub(crate) metric: u32,
 }
 
 /// Returns those of IPv4 and then those of IPv6, each with the one in use first.

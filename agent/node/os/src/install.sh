@@ -55,7 +55,13 @@ run_dpkg() {
         wait_for_lock $debconf
     done
     until timeout 2h dpkg --force-confold --force-confdef --auto-deconfigure "$@" </dev/null >log 2>&1; do
+        status=$?
         cat log
+        # A package's script that hangs would do so again in each pass.
+        case $status in
+        124) finish "dpkg has not ended within two hours, at: $(tail -n 1 log)" ;;
+        143) finish "dpkg was ended, at: $(tail -n 1 log)" ;;
+        esac
         grep -q '^dpkg: error: .*lock' log || return 1
         wait_for_lock /var/lib/dpkg/lock
     done

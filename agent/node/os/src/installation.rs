@@ -228,6 +228,15 @@ mod tests {
     }
 
     #[test]
+    fn a_package_that_hangs_is_named_and_gets_no_second_pass() {
+        for status in [124, 143] {
+            let dpkg = format!("echo Setting up demo in pass $pass; return {status}");
+            let (_, result) = boot_until_result(&dpkg);
+            assert!(result.ends_with("Setting up demo in pass 1"), "{result}");
+        }
+    }
+
+    #[test]
     fn only_a_few_boots_renew_the_initramfs() {
         let dir = tempfile::tempdir().unwrap();
         let may_run = [(); 5].map(|()| Installation::new(dir.path()).count_initramfs_run().is_ok());

@@ -31,6 +31,7 @@ mod profiles;
 mod program;
 mod reach;
 pub mod repair;
+mod route_order;
 pub mod shell;
 mod survey;
 mod update;

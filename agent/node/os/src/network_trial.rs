@@ -9,6 +9,7 @@
 use crate::nmcli::{self, Connection};
 use crate::profiles::{self, EXTENSION, VOLATILE_DIR};
 use crate::program::run;
+use crate::route_order::FirstRoute;
 use crate::{Agent, arp, gateway, reach, survey, write_synced};
 use skep_control::keyfile::{Keyfile, Medium, StoredProfile, break_ties};
 use skep_control::model::os::{Loss, Profile};
@@ -114,6 +115,7 @@ pub(crate) fn apply(
         },
         accepted,
         earlier: nmcli::active_connections()?,
+        first_route: FirstRoute::find(),
         proof,
         working: Vec::new(),
         notes: Vec::new(),
@@ -170,6 +172,7 @@ struct Trial<'a> {
     accepted: &'a BTreeSet<Loss>,
     /// The connections that were up before it.
     earlier: Vec<Connection>,
+    first_route: Option<FirstRoute>,
     /// `None` if the next order can only come on a stick or from the board itself.
     proof: Option<Proof>,
     working: Vec<Working>,
@@ -336,6 +339,9 @@ impl Trial<'_> {
             script += &format!(
                 "; nmcli -g UUID connection show --active | grep -qx {uuid} || nmcli connection up uuid {uuid} ifname '{device}'"
             );
+            if let Some(route) = &self.first_route {
+                script += &format!(" && {}", route.restore_command(uuid));
+            }
         }
         script
     }

@@ -1,6 +1,7 @@
 //! Reads and controls NetworkManager.
 
 use crate::program::{run, run_with_input};
+use crate::route_order::FirstRoute;
 use skep_control::keyfile::{Keyfile, Medium, Setting};
 use std::path::PathBuf;
 
@@ -125,7 +126,11 @@ pub(crate) fn activate(uuid: &str, device: Option<&str>) -> Result<(), String> {
     let seconds = ACTIVATION_SECONDS.to_string();
     let mut args = vec!["--wait", &seconds, "connection", "up", "uuid", uuid];
     args.extend(device.into_iter().flat_map(|device| ["ifname", device]));
+    let first_route = FirstRoute::find();
     let activated = run("nmcli", args);
+    if let Some(route) = first_route.filter(|_| activated.is_ok()) {
+        route.restore(uuid);
+    }
     activated.map(drop).map_err(|reason| {
         // That is how NetworkManager reports a refusal: it wants another password.
         if reason.contains("Secrets were required") || reason.contains("password for") {
