@@ -8,7 +8,7 @@ use crate::project::reported_platforms;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use skep_bundle::stack_file::StackFile;
-use skep_console::exit::CliResult;
+use skep_console::exit::{CliResult, Exit};
 use skep_control::compose::IMAGE_LABEL;
 use skep_control::format::secrecy;
 use skep_control::model::{FileKind, ServiceSpec};
@@ -48,6 +48,8 @@ pub struct OrderChange {
     pub details: Vec<Detail>,
     /// The variables whose passwords change. Unlike secrets, they go back with their release.
     pub changed_passwords: BTreeSet<String>,
+    /// The secrets that had content, and are only white space now.
+    blank_secrets: BTreeSet<String>,
     /// The new release has a lower number than the earlier one.
     pub goes_back: bool,
     /// Why the services could not be compared.
@@ -246,6 +248,7 @@ fn mark_blank_secrets(change: &mut OrderChange, secrets: &Table) {
             && content.trim_ascii().is_empty()
             && !detail.is_added
         {
+            change.blank_secrets.insert(key.clone());
             detail.phrase = format!("secret {key} emptied");
         }
     }
@@ -397,6 +400,32 @@ impl Stacks<'_> {
 }
 
 impl Plan {
+    /// An empty file is refused as a secret, and one with only a line end is the same mistake.
+    pub(crate) fn refuse_blank_secrets(&self) -> CliResult {
+        for Group { sites, change } in &self.groups {
+            if let Some(key) = change.blank_secrets.first() {
+                return Err(Exit::failure(format!(
+                    "the secret {key} would be blank at {}, so nothing was changed: correct its file \
+                     or its variable",
+                    crate::some_sites(sites)
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// A new release must not count as rolled out at sites that run another secret than it has.
+    pub(crate) fn refuse_withheld_secrets(&self) -> CliResult {
+        let Some((key, sites)) = self.kept_secrets.first_key_value() else {
+            return Ok(());
+        };
+        Err(Exit::failure(format!(
+            "this release has a secret {key} that was replaced at {}, so nothing was changed: give \
+             the project the newer one, or give --old-secrets to return to this one",
+            crate::some_sites(sites)
+        )))
+    }
+
     /// `new` is a release whose bundle is not in the channel yet. Sites that have it already are listed too.
     pub(crate) fn between(
         directory: &Directory,

@@ -120,6 +120,11 @@ fn release(
     if let Some(uses) = &new.uses {
         unset::refuse(&changes, &before, uses)?;
     }
+    changes.refuse_blank_secrets()?;
+    let goes_back = changes.groups.iter().any(|group| group.change.goes_back);
+    if !goes_back && before.release(digest).is_none() {
+        changes.refuse_withheld_secrets()?;
+    }
     let review = options.preview.review;
     review.plan(&changes, Some(&notes))?;
     review.waves(&Waves::of(&directory.roster))?;

@@ -158,13 +158,14 @@ fn change_settings(
     if options.rollout.is_forced {
         overtake(directory, &names)?;
     }
-    if has_new_rollout {
-        let after = Orders::rolled_out(&directory.roster);
-        let plan = Plan::between(directory, &before, &after, None);
-        options.preview.review.plan(&plan, None)?;
+    let after = if has_new_rollout {
+        Orders::rolled_out(&directory.roster)
     } else {
-        options.preview.show(directory, &before)?;
-    }
+        Orders::next(directory)
+    };
+    let plan = Plan::between(directory, &before, &after, None);
+    plan.refuse_blank_secrets()?;
+    options.preview.review.plan(&plan, None)?;
     let is_urgent = options.rollout.ignores_windows;
     jobs::number_new_values(directory, &jobs_before, is_urgent)?;
     if is_urgent && changes.is_empty() && !has_values {

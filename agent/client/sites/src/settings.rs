@@ -84,6 +84,13 @@ pub fn set_value(settings: &mut Settings, name: &str, value: &str) -> Result<(),
 }
 
 pub fn set_secret(settings: &mut Settings, key: &str, path: &Path) -> Result<(), String> {
+    // What does not look like a path may be the secret itself.
+    let is_word = path.extension().is_none() && path.components().count() == 1;
+    if is_word && !skep_base::files::may_exist(path) && path != Path::new("-") {
+        return Err(format!(
+            "secret {key} is read from a file, and none has the name that was given"
+        ));
+    }
     let content = files::read(&path.to_string_lossy(), SECRET_BYTES_MAX + 1);
     let content =
         content.map_err(|exit| format!("secret {key} is read from a file: {}", exit.message))?;

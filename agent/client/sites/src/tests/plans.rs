@@ -197,6 +197,9 @@ fn a_kept_secret_reaches_new_and_returning_sites_until_another_is_given() {
         [token(&owner, "berlin"), token(&owner, "paris")],
         ["new"; 2]
     );
+    owner.write("token.txt", "leaked");
+    let edited = WITH_TOKEN.replace("secrets: [", "user: '1', secrets: [");
+    assert_fails(release(&owner, &edited), "token that was replaced at sites");
     owner.write("token.txt", "third");
     release(&owner, WITH_TOKEN).unwrap();
     assert_eq!(token(&owner, "berlin"), "third");
@@ -258,7 +261,7 @@ fn a_row_of_sums_is_a_site_only_if_that_was_added_by_name() {
 }
 
 #[test]
-fn a_plan_names_a_password_that_goes_back_and_a_secret_that_is_blank() {
+fn a_plan_names_a_password_that_goes_back_and_refuses_a_blank_secret() {
     for (variable, is_password) in [
         ("DB_PASS: $VALUE", true),
         ("DB: $PW", true),
@@ -287,8 +290,14 @@ fn a_plan_names_a_password_that_goes_back_and_a_secret_that_is_blank() {
     let server = WebDav::start();
     let owner = with_replaced_token(&server);
     owner.write("token.txt", "\n");
-    release(&owner, WITH_TOKEN).unwrap();
-    assert_eq!(planned(&owner), ["web secret token emptied"]);
+    assert_fails(
+        release(&owner, WITH_TOKEN),
+        "token would be blank at site berlin",
+    );
+    let mut blank = Settings::default();
+    settings::set_secret_bytes(&mut blank, "token", b"\r\n");
+    assert_fails(owner.set("berlin", &blank), "token would be blank");
+    assert_eq!(token(&owner, "berlin"), "new");
 }
 
 #[test]

@@ -68,6 +68,9 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         let rows: Vec<_> = sites.iter().map(|site| row(site, &survey)).collect();
         LISTING.print(&LISTING.resolve_format(format, is_quiet), &rows)?;
     }
+    if sites.is_empty() && !filter.is_empty() && is_for_people {
+        exit::warn("No site matches the filter.");
+    }
     let has_trouble = sites.iter().any(Site::has_trouble);
     // The listed sites alone decide the exit code, so a halt counts only if all are listed.
     let is_halted = only.is_none() && filter.is_empty() && survey.roster().is_halted();
