@@ -99,9 +99,7 @@ fn a_change_counts_only_if_what_worked_still_works() {
 
 #[test]
 fn a_second_link_does_not_get_the_default_route_by_a_change_or_its_undo() {
-    let mut board = Board::alone(System::Trixie);
-    let mut router = None;
-    set_router(&mut board, &mut router, Some(HOME));
+    let board = Board::alone(System::Trixie);
     board
         .root(
             "ip link add eth7 type veth peer name camera; ip link set camera up
@@ -109,9 +107,8 @@ fn a_second_link_does_not_get_the_default_route_by_a_change_or_its_undo() {
              nmcli connection up camera",
         )
         .ok();
-    let without_gateway = CABLE.replace("gateway=10.77.0.254", "gateway=10.77.0.253");
-    for (profile, code) in [(without_gateway.as_str(), 1), (CABLE, 0)] {
-        board.write_profiles(&[("cable", profile)]);
+    for (gateway, code) in [("10.77.0.253", 1), ("10.77.0.1", 0)] {
+        board.write_profiles(&[("cable", &CABLE.replace("10.77.0.254", gateway))]);
         board.sh("skep os apply os").exits(code);
         board.wait_until(
             "eth0 has the first of two default routes",
@@ -179,6 +176,8 @@ fn a_board_answers_within_five_minutes_whenever_a_profile_could_work() {
     board.write_profiles(&[("cable", CABLE)]);
     board.sh("skep os apply os").ok();
     board.root("sync").ok();
+    // The board on whose adapter the profile has last worked.
+    let mut knows_other_board = false;
     for event in events() {
         println!("{event:?}");
         let began_at = Instant::now();
@@ -198,6 +197,14 @@ fn a_board_answers_within_five_minutes_whenever_a_profile_could_work() {
                 board.sh("skep os apply os");
             }
         }
+        let Adapters {
+            has_idle_first,
+            is_other_board,
+        } = board.guest.adapters;
+        // Without a router, nothing tells a new board which of two cables leads to the LAN.
+        if router.is_none() && has_idle_first && is_other_board != knows_other_board {
+            continue;
+        }
         let addresses: &[&str] = match router.as_ref().map(|router| router.subnet) {
             Some(OTHER) => &["10.77.9.200", "10.77.9.201"],
             _ => &["10.77.0.100"],
@@ -213,6 +220,11 @@ fn a_board_answers_within_five_minutes_whenever_a_profile_could_work() {
             within(GUEST_TIMEOUT, "the agent runs", || {
                 (board.sh("skep node ls").code == 0).then_some(())
             });
+        }
+        if router.as_ref().is_some_and(|router| router.subnet == HOME) {
+            // The agent stores a new adapter at its next look.
+            std::thread::sleep(Duration::from_secs(40));
+            knows_other_board = is_other_board;
         }
     }
 }
