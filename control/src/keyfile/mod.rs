@@ -311,7 +311,8 @@ impl Keyfile {
     pub fn addressing(&self) -> Addressing {
         let has = |key| !self.value("connection", key).is_empty();
         let gateway = self.gateway().map(|(gateway, _)| gateway);
-        let gateway = gateway.filter(|it| !it.is_unspecified() && !self.is_never_default());
+        let gateway =
+            gateway.filter(|address| !address.is_unspecified() && !self.is_never_default());
         match (self.value("ipv4", "method"), self.subnets().next()) {
             _ if has("master") || has("controller") || self.value("wifi", "mode") == "ap" => {
                 Addressing::Other

@@ -154,8 +154,8 @@ mod tests {
                 });
                 break_ties(&mut read);
                 assert_eq!(
-                    read.map(|it| it.file_text()),
-                    profiles.map(|it| it.file_text())
+                    read.map(|profile| profile.file_text()),
+                    profiles.map(|profile| profile.file_text())
                 );
             }
         }

@@ -271,11 +271,8 @@ impl Member {
     /// Has the site try its release and values again if they have failed. Values that are set to
     /// what they were would not change its order.
     pub(super) fn retry_failed_release(&mut self) {
-        let state = self.status(Kind::Release).map(|status| status.state);
-        if let Some(job) = self
-            .release
-            .as_mut()
-            .filter(|_| state == Some(JobState::Failed))
+        if self.has_failed_job()
+            && let Some(job) = &mut self.release
         {
             job.values_checksum = !job.values_checksum;
         }

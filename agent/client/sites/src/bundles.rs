@@ -27,7 +27,7 @@ pub(crate) struct NewRelease<'a> {
     path: &'a Path,
     pub(crate) bundle: Bundle,
     pub(crate) release: Release,
-    /// The variables that its project has read, if the bundle tells.
+    /// The variables that its project has read, if the bundle records them.
     pub(crate) uses: Option<VariableUses>,
     /// The releases that sites have now.
     bases: Vec<String>,

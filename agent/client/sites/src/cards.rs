@@ -44,7 +44,7 @@ fn read_files(dir: &Path) -> BTreeMap<String, String> {
 }
 
 /// A former colleague can open the uploaded files, so they lack the server's present password.
-/// Whoever downloads them writes the enrolment again.
+/// The client that downloads them writes the enrolment again.
 fn files_to_upload(directory: &Directory, name: &str) -> CliResult<BTreeMap<String, String>> {
     let mut enrolment = directory.roster.enrolment(name, directory.member(name)?);
     enrolment.route = Route::default();

@@ -491,7 +491,7 @@ impl Review for () {
     }
 }
 
-/// Who sees a command's plan, and whether that is all.
+/// The reviewer of a command's plan, and whether the command is a dry run.
 #[derive(Clone, Copy)]
 pub struct Preview<'a> {
     pub review: &'a dyn Review,

@@ -140,7 +140,7 @@ fn bring_back<'a>(
             .map_err(|error| format!("{}: {error}", path.display()))?;
         directory.roster.add(name, kept.key, kept.settings);
         directory.member_mut(name)?.pin = kept.pin;
-        // Whoever has left since the removal has the site's files too.
+        // A colleague who has left since the removal has the site's files too.
         if kept.generation < directory.roster.generation {
             directory.rekey_site(name)?;
         }

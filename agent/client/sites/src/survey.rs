@@ -162,6 +162,12 @@ impl<'a> Site<'a> {
         }
     }
 
+    /// Returns the `sites set` command that gives this site a flag.
+    fn set_command(&self, flag: &str) -> String {
+        let dir = self.directory.name();
+        command_line(&["skep", "sites", "set", &dir, self.name, flag])
+    }
+
     /// Returns why the site has its state, and what the owner can do.
     pub fn message(&self) -> String {
         let mut message = self.standing.message.clone();
@@ -170,26 +176,12 @@ impl<'a> Site<'a> {
             .roster
             .has_new_card(self.member, self.directory.now)
         {
-            let accept = command_line(&[
-                "skep",
-                "sites",
-                "set",
-                &self.directory.name(),
-                self.name,
-                "--accept-new-card",
-            ]);
+            let accept = self.set_command("--accept-new-card");
             message += &format!(". When the site has the data that you want, run `{accept}`");
         }
         let is_exposed = self.member.pin.protection == Protection::Exposed;
         if is_exposed || self.standing.state == SiteState::Claimed {
-            let accept = command_line(&[
-                "skep",
-                "sites",
-                "set",
-                &self.directory.name(),
-                self.name,
-                "--accept-key",
-            ]);
+            let accept = self.set_command("--accept-key");
             message += if !is_exposed {
                 ". If that card is yours,"
             } else if self.member.pin.fingerprint().is_some() {

@@ -145,7 +145,7 @@ impl Destination {
             None => {
                 let indexes: Vec<_> = series.iter().map(Series::index).collect();
                 choice::newest(&indexes).and_then(|(position, version)| {
-                    // Whoever has left knows the earlier passphrase, and may have written that backup.
+                    // A former colleague knows the earlier passphrase, and may have written that backup.
                     if earlier.contains_key(&series[position].number()) {
                         Err(
                             "has its newest backup under a passphrase from before a rekey"

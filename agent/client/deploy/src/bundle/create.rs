@@ -89,7 +89,7 @@ pub fn create(client: &Client, options: &CreateOptions<'_>) -> CliResult {
         check::offline(contents.specs)?;
     }
     project.name_public_values(&contents.stack_file, "give passwords as secrets");
-    // By this, `sites release` tells a variable that was not set from one that was set to be empty.
+    // `sites release` needs this record to distinguish an unset variable from an empty one.
     contents.stack_file =
         skep_bundle::stack_file::with_uses(contents.stack_file, &project.variable_uses());
     let secrets = if contents.secrets.is_empty() {
