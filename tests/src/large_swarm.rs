@@ -126,9 +126,17 @@ impl LargeSwarm {
         self.cluster.on_all(Node::power_cycle);
     }
 
+    /// # Panics
+    /// If the first leader after the blackout does not stay.
     pub fn power_on(&mut self) {
+        let terms_before = self.terms_led();
         self.cluster.on_all(Node::boot);
         self.wait_for_starts([1, 1]);
+        assert_eq!(
+            self.terms_led(),
+            terms_before + 1,
+            "the leader lost its term"
+        );
     }
 
     fn replicas(&self) -> usize {

@@ -172,12 +172,13 @@ impl Engine {
                 gossip.set_own(at.now, own);
             }
         }
+        let presumed_slowdown = self.presumed_slowdown(at.now);
         let Some(gossip) = &mut self.gossip else {
             return false;
         };
         self.worker.slowdown = gossip.spread_factor();
         if let Some(manager) = &mut self.manager {
-            manager.raft.set_slowdown(gossip.slowdown());
+            manager.raft.set_slowdown(presumed_slowdown);
         }
         let out = gossip.take();
         let has_received = gossip.take_received_changed();

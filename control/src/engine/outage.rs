@@ -2,6 +2,7 @@
 //! and logs each change of state on the leader.
 
 use super::*;
+use crate::gossip::OVERLOAD_MEMBERS_MIN;
 use crate::outages::OutageEnd;
 
 /// How long a request waits for a leader or for the outcome of its proposal, in ms. Covers a first
@@ -22,6 +23,8 @@ const BOOT_GRACE_MS: u64 = 60_000;
 const OVERLOAD_BOOT_GRACE_MS: u64 = 30_000;
 /// Interval at which a leader examines whether an overload still lengthens the boot grace, in ms.
 const BOOT_POSTPONE_MS: u64 = 1_000;
+/// The overload that a manager of a large swarm presumes during the boot grace, as gossip's factor.
+const BOOT_SLOWDOWN: u64 = 4;
 
 /// The time after this node's boot in which others may still be booting, because the whole site
 /// lost power.
@@ -50,6 +53,15 @@ impl BootGrace {
         }
     }
 
+    /// Returns whether the time has yet to end, without what an overload adds.
+    fn is_running(self, now: Millis) -> bool {
+        match self {
+            Self::NoBoot => false,
+            Self::Pending => true,
+            Self::Until(until) => now < until,
+        }
+    }
+
     /// Returns until when late nodes certainly keep their tasks, or `None` if the time is over.
     /// An overload adds to it in short steps, so that the wait ends when the overload does.
     fn deadline(self, now: Millis, slowdown: u64) -> Option<Millis> {
@@ -71,9 +83,22 @@ impl Engine {
         self.gossip.as_ref().map_or(1, |it| it.slowdown())
     }
 
+    /// Returns the overload that a manager allows for before it replaces a node or its leader.
+    ///
+    /// Gossip needs some seconds to notice an overload, and the handshakes after a blackout silence
+    /// live nodes sooner. So a manager that has just booted into a large swarm presumes one.
+    pub(super) fn presumed_slowdown(&self, now: Millis) -> u64 {
+        let is_large = || self.state.nodes().nth(OVERLOAD_MEMBERS_MIN - 1).is_some();
+        if self.boot_grace.is_running(now) && is_large() {
+            self.slowdown().max(BOOT_SLOWDOWN)
+        } else {
+            self.slowdown()
+        }
+    }
+
     /// Returns how much longer a silent node keeps its tasks because of an overload, in ms.
-    fn overload_ms(&self) -> u64 {
-        (self.slowdown() - 1) * OVERLOAD_WAIT_MS
+    fn overload_ms(&self, now: Millis) -> u64 {
+        (self.presumed_slowdown(now) - 1) * OVERLOAD_WAIT_MS
     }
 
     /// Makes a new leader that has just booted wait for the nodes that have tasks, and that it has
@@ -112,7 +137,7 @@ impl Engine {
         gossip.watch_for_return(now, node, &managers);
         // Wait only for nodes in the cluster state, because a member could invent others.
         let cluster = self.state.node(node).and(self.state.cluster());
-        let wait_ms = cluster.map_or(0, |it| it.patience_ms().max(self.overload_ms()));
+        let wait_ms = cluster.map_or(0, |it| it.patience_ms().max(self.overload_ms(now)));
         if wait_ms > 0 {
             self.liveness.mark_stalled(node, now.plus(wait_ms));
         }
@@ -170,12 +195,12 @@ impl Engine {
             self.liveness.postpone(now, until, is_late);
             // The handshakes after a blackout also silence nodes that have been up, so in an
             // overload those wait as long as the late ones.
-            if self.slowdown() > 1 {
+            if self.presumed_slowdown(now) > 1 {
                 let next_check = now.plus(BOOT_POSTPONE_MS);
                 self.liveness.postpone(now, next_check, |_| true);
             }
         }
-        if self.liveness.expire(now, self.overload_ms()) {
+        if self.liveness.expire(now, self.overload_ms(now)) {
             self.on_liveness_changed();
         }
     }

@@ -33,6 +33,7 @@ mod swim;
 pub use crate::deprecated::gossip::*;
 pub use duplicate_id::DuplicateNode;
 pub use nat::NatMapping;
+pub(crate) use pace::MEMBERS_MIN as OVERLOAD_MEMBERS_MIN;
 pub(crate) use record::Addenda;
 pub use record::{Body, Condition, Endpoint, IMAGES_MAX, Images, Keys, Load, Record, Stamp};
 pub(crate) use swim::PROBE_MS;

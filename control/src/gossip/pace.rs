@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 /// A swarm of fewer members cannot overload itself, and keeps its timeouts.
-pub(super) const MEMBERS_MIN: usize = 8;
+pub(crate) const MEMBERS_MIN: usize = 8;
 const FACTOR_MAX: u64 = 8;
 /// What a late event adds to the score. A punctual answer takes 1 off.
 const LATE_SCORE: u64 = 2;

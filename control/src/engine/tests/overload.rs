@@ -75,7 +75,7 @@ fn the_wait_after_a_blackout_ends_with_the_overload() {
 }
 
 #[test]
-fn a_node_that_was_up_after_a_blackout_waits_only_in_an_overload() {
+fn a_node_that_falls_silent_after_a_blackout_waits_before_any_overload_is_noticed() {
     let swarm_after_blackout = || {
         let mut net = swarm_with(Absence::AfterBlackout);
         net.power_on(ABSENT);
@@ -85,8 +85,17 @@ fn a_node_that_was_up_after_a_blackout_waits_only_in_an_overload() {
     };
     let mut net = swarm_after_blackout();
     net.power_off(ABSENT);
+    net.run(40_000);
+    assert_eq!(net.node(LEADER).engine.slowdown(), 1);
+    assert!(!is_replaced(&mut net), "in the first minute");
+    net.run(12_000);
+    assert!(is_replaced(&mut net), "after the first minute");
+
+    let mut net = swarm_after_blackout();
+    net.run(50_000);
+    net.power_off(ABSENT);
     net.run(10_000);
-    assert!(is_replaced(&mut net), "without an overload");
+    assert!(is_replaced(&mut net), "a later failure");
 
     let mut net = swarm_after_blackout();
     net.run_overloaded(10_000);
@@ -95,4 +104,26 @@ fn a_node_that_was_up_after_a_blackout_waits_only_in_an_overload() {
     assert!(!is_replaced(&mut net), "in an overload");
     net.run_overloaded(160_000);
     assert!(is_replaced(&mut net), "in an endless overload");
+}
+
+#[test]
+fn a_leader_that_falls_silent_after_a_blackout_keeps_its_term() {
+    // Returns whether another manager takes over from a leader that is cut off for four seconds.
+    let is_leader_replaced = |workers: usize, after_ms: u64| {
+        let mut net = SimNetwork::cluster(3, workers);
+        net.run(2_000);
+        (1..=3 + workers).for_each(|number| net.power_off(number));
+        (1..=3 + workers).for_each(|number| net.power_on(number));
+        net.run(after_ms);
+        let leader = net.leader();
+        net.isolate(leader);
+        net.run(4_000);
+        net.leaders().iter().any(|number| *number != leader)
+    };
+    assert!(
+        !is_leader_replaced(NODES - 3, 10_000),
+        "in the first minute"
+    );
+    assert!(is_leader_replaced(NODES - 3, 70_000), "later");
+    assert!(is_leader_replaced(2, 10_000), "in a small swarm");
 }
