@@ -18,12 +18,12 @@ const STEPS: [Step; 6] = [
     (
         "the first start of a new image",
         LargeSwarm::start_services,
-        Some(5.0),
+        Some(4.0),
     ),
-    ("a rollout", LargeSwarm::roll_out, Some(5.0)),
+    ("a rollout", LargeSwarm::roll_out, Some(4.0)),
     ("idling", |_| std::thread::sleep(IDLE_TIME), Some(1.5)),
     ("an overload", LargeSwarm::overload, None),
-    (BLACKOUT, LargeSwarm::power_on, Some(5.0)),
+    (BLACKOUT, LargeSwarm::power_on, Some(4.0)),
 ];
 const BLACKOUT: &str = "the return from a blackout";
 const UNITS: [&str; 5] = [

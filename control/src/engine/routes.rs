@@ -16,11 +16,20 @@ const ROUTE_ENTRIES_PER_MS: usize = 400;
 /// Maximum delay between route updates without an overload, in milliseconds. A caller retries
 /// within this time.
 const THROTTLE_MS_MAX: u64 = 500;
-/// Each node beyond these adds to the delay, up to a part of the time for which a task that has left
-/// the load balancers keeps running.
+/// Each node beyond these adds to the delay, up to a quarter of the time for which a task that has
+/// left the load balancers keeps running.
 const UNBATCHED_NODES: usize = 12;
 const PAUSE_MS_PER_NODE: u64 = 3;
 const NODES_PAUSE_MS_MAX: u64 = 250;
+
+/// Returns the pause between route updates in a swarm of that many members, in ms.
+fn nodes_pause_ms(members: usize, spread_factor: u64, slowdown: u64) -> u64 {
+    let batched = members.saturating_sub(UNBATCHED_NODES) as u64;
+    let pause_ms = (batched * PAUSE_MS_PER_NODE).min(NODES_PAUSE_MS_MAX);
+    // Each update costs more in a larger swarm. A task there also keeps running longer by gossip's
+    // spread factor, so the pause may grow by the same factor.
+    (pause_ms * spread_factor).max(pause_ms + (slowdown - 1) * THROTTLE_MS_MAX)
+}
 
 impl Engine {
     pub(super) fn update_routes(&mut self, now: Millis, effects: &mut AnyEffects) {
@@ -60,9 +69,8 @@ impl Engine {
     /// message brings one.
     fn gossip_pause_ms(&self) -> u64 {
         self.gossip.as_ref().map_or(0, |gossip| {
-            let members = gossip.members().count().saturating_sub(UNBATCHED_NODES) as u64;
-            (members * PAUSE_MS_PER_NODE).min(NODES_PAUSE_MS_MAX)
-                + (gossip.slowdown() - 1) * THROTTLE_MS_MAX
+            let members = gossip.members().count();
+            nodes_pause_ms(members, gossip.spread_factor(), gossip.slowdown())
         })
     }
 
@@ -160,5 +168,18 @@ mod tests {
         assert_eq!(throttle_ms(5 + 50 * 2), 0);
         assert!((100..=THROTTLE_MS_MAX).contains(&throttle_ms(5_000 + 100_000)));
         assert_eq!(throttle_ms(usize::MAX), THROTTLE_MS_MAX);
+    }
+
+    #[test]
+    fn the_pause_grows_with_the_swarm_and_with_an_overload() {
+        for (members, spread_factor, slowdown, pause_ms) in [
+            (12, 1, 1, 0),
+            (30, 1, 1, 54),
+            (100, 4, 1, 1_000),
+            (10_000, 4, 1, 1_000),
+            (10_000, 8, 8, 3_750),
+        ] {
+            assert_eq!(nodes_pause_ms(members, spread_factor, slowdown), pause_ms);
+        }
     }
 }
