@@ -100,7 +100,7 @@ pub(crate) fn measure(report: &mut Report) {
         "CPU ticks",
         many,
         Some(few),
-        Budget::AtMostTimesPeer(15.0),
+        Budget::AtMostTimesPeer(12.0),
     );
 }
 

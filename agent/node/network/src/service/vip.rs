@@ -22,6 +22,9 @@ use std::net::IpAddr;
 /// The length of the network ID prefix in a table name, enough to be unique.
 const ID_LENGTH: usize = 12;
 
+/// The chain that rejects the packets to a VIP without backends.
+const UNSERVED_CHAIN: &str = "unserved";
+
 /// Prefix of the tables' names.
 pub(super) const TABLE_PREFIX: &str = "to-";
 
@@ -88,28 +91,34 @@ pub(crate) fn table_name(network: &str) -> String {
     format!("{TABLE}-{TABLE_PREFIX}{id}")
 }
 
-/// Builds the ruleset for one network's table.
+/// Builds the ruleset for one network's table. Each change rewrites it in every container, so only
+/// a VIP with several backends has a rule of its own.
 pub(crate) fn table(vips: &VipBackends) -> Ruleset {
     let mut dnat_rules = Vec::new();
     let mut reject_rules = Vec::new();
-    for (virtual_ip, backends) in vips {
-        let match_vip = || {
-            vec![
-                Expression::Family(Family::of(*virtual_ip)),
-                Expression::Destination(IpNet::from(*virtual_ip)),
-            ]
-        };
-        let rule = |steps: &[Expression]| [match_vip(), steps.to_vec()].concat();
-        match backends.as_slice() {
-            [] => {
-                reject_rules.push(rule(&[
-                    Expression::Protocol(Protocol::Tcp),
-                    Expression::RejectReset,
-                ]));
-                reject_rules.push(rule(&[Expression::RejectUnreachable]));
+    for family in [Family::V4, Family::V6] {
+        let rule = |steps: &[Expression]| [&[Expression::Family(family)], steps].concat();
+        let mut unserved = Vec::new();
+        let mut only_backends = Vec::new();
+        let of_family = vips.iter().filter(|(vip, _)| Family::of(**vip) == family);
+        for (vip, backends) in of_family {
+            match backends.as_slice() {
+                [] => unserved.push(*vip),
+                [only] => only_backends.push((*vip, *only)),
+                _ => dnat_rules.push(rule(&[
+                    Expression::Destination(IpNet::from(*vip)),
+                    Expression::DnatAddressAny(backends.clone()),
+                ])),
             }
-            [only] => dnat_rules.push(rule(&[Expression::DnatAddress(*only)])),
-            _ => dnat_rules.push(rule(&[Expression::DnatAddressAny(backends.clone())])),
+        }
+        if !only_backends.is_empty() {
+            dnat_rules.push(rule(&[Expression::DnatByDestination(only_backends)]));
+        }
+        if !unserved.is_empty() {
+            reject_rules.push(rule(&[
+                Expression::DestinationIn(unserved),
+                Expression::Jump(UNSERVED_CHAIN.into()),
+            ]));
         }
     }
     let dnat_chain = base_chain(
@@ -130,6 +139,14 @@ pub(crate) fn table(vips: &VipBackends) -> Ruleset {
             PRIORITY_FILTER,
             reject_rules,
         ));
+        chains.push(Chain {
+            name: UNSERVED_CHAIN.into(),
+            base: None,
+            rules: vec![
+                vec![Expression::Protocol(Protocol::Tcp), Expression::RejectReset],
+                vec![Expression::RejectUnreachable],
+            ],
+        });
     }
     Ruleset { chains }
 }
@@ -211,6 +228,19 @@ mod tests {
         let empty = VipBackends::from([(ip("fd00::2"), Vec::new())]);
         let reject_rules = table(&empty);
         assert!(reject_rules.chains[0].rules.is_empty());
-        assert_eq!(reject_rules.chains[1].rules.len(), 3);
+        assert_eq!(reject_rules.chains[1].rules.len(), 2);
+    }
+
+    #[test]
+    fn the_rules_do_not_grow_with_the_services_that_have_at_most_one_task() {
+        let count_rules = |services: u8| -> usize {
+            let vips = (0..services).map(|number| {
+                let backends = vec![IpAddr::from([10, 0, 1, number]); usize::from(number % 2)];
+                (IpAddr::from([10, 0, 0, number]), backends)
+            });
+            let chains = table(&vips.collect()).chains;
+            chains.iter().map(|chain| chain.rules.len()).sum()
+        };
+        assert_eq!(count_rules(200), count_rules(2));
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Constants and names are from the kernel's `linux/netfilter/nf_tables.h`.
 
+use super::set::{MapRef, Set};
 use super::{BaseChain, Chain, ChainType, Expression, Family, Hook, Ruleset, octets};
 use crate::kernel::netlink::{Attributes, Message, flag};
 use ipnet::IpNet;
@@ -12,7 +13,7 @@ use std::net::IpAddr;
 /// The nfnetlink subsystem ID, which is the high byte of the message type.
 const NF_TABLES: u16 = 10;
 /// Family of our tables: both IP versions (`NFPROTO_INET`).
-const INET: u8 = 1;
+pub(super) const INET: u8 = 1;
 const BATCH_BEGIN: u16 = 0x10;
 const BATCH_END: u16 = 0x11;
 
@@ -24,10 +25,10 @@ const DELETE_CHAIN: u16 = 5;
 const NEW_RULE: u16 = 6;
 pub(super) const GET_RULE: u16 = 7;
 const DELETE_RULE: u16 = 8;
-const NEW_SET: u16 = 9;
+pub(super) const NEW_SET: u16 = 9;
 pub(super) const GET_SET: u16 = 10;
 const DELETE_SET: u16 = 11;
-const NEW_ELEMENT: u16 = 12;
+pub(super) const NEW_ELEMENT: u16 = 12;
 
 /// Register for values; the second one starts 16 bytes later.
 const REGISTER_1: u32 = 1;
@@ -39,12 +40,11 @@ const REGISTER_1_WORD_4: u32 = 12;
 /// The register that holds a verdict.
 const REGISTER_VERDICT: u32 = 0;
 
+/// The base of an offset into the IP header.
+const NETWORK_HEADER: u32 = 1;
+
 /// `IFNAMSIZ`: names are compared with their padding.
 const INTERFACE_NAME_BYTES: usize = 16;
-
-/// The maximum number of map elements per message. Attribute lengths are 16 bits, and an element
-/// with an IPv6 address and a port takes 44 bytes.
-const ELEMENTS_MAX: usize = 1000;
 
 /// The name prefix of the empty marker chain that identifies a table's content.
 const MARKER_PREFIX: &str = "content-";
@@ -78,13 +78,13 @@ pub(super) fn content_messages(table: &str, fingerprint: &str, ruleset: &Ruleset
         for expressions in &chain.rules {
             let mut item = MapRef::default();
             for expression in expressions {
-                if let Some(targets) = map_values(expression) {
+                if let Some(set) = Set::of(expression) {
                     maps += 1;
                     item = MapRef {
                         name: format!("{fingerprint}-{maps}"),
                         id: maps,
                     };
-                    messages.extend(map_messages(table, &item, &targets));
+                    messages.extend(set.messages(table, &item));
                 }
             }
             messages.push(rule_message(table, &chain.name, expressions, &item));
@@ -150,29 +150,6 @@ pub(super) fn delete_batch(name: &str) -> Vec<Message> {
         table_message(name, DELETE_TABLE),
         batch_end(),
     ]
-}
-
-/// Returns the map values for an expression that picks one of several targets.
-fn map_values(expression: &Expression) -> Option<MapValues> {
-    let with_port = |(address, port): &(IpAddr, u16)| {
-        let mut value = octets(*address);
-        value.extend(port.to_be_bytes());
-        value.extend([0, 0]);
-        value
-    };
-    match expression {
-        Expression::DnatToAny(targets) => Some(MapValues {
-            is_v4: targets.iter().all(|(address, _)| address.is_ipv4()),
-            has_ports: true,
-            values: targets.iter().map(with_port).collect(),
-        }),
-        Expression::DnatAddressAny(addresses) => Some(MapValues {
-            is_v4: addresses.iter().all(IpAddr::is_ipv4),
-            has_ports: false,
-            values: addresses.iter().map(|address| octets(*address)).collect(),
-        }),
-        _ => None,
-    }
 }
 
 pub(super) fn message(kind: u16, flags: u16, family: u8, attributes: Attributes) -> Message {
@@ -250,70 +227,9 @@ fn rule_message(table: &str, chain: &str, expressions: &[Expression], map: &MapR
     message(NEW_RULE, flag::CREATE | flag::APPEND, INET, attributes)
 }
 
-/// A map's name and its ID within the batch.
-#[derive(Debug, Default)]
-struct MapRef {
-    name: String,
-    id: u32,
-}
-
-/// A map's values: addresses, or addresses with ports.
-struct MapValues {
-    is_v4: bool,
-    has_ports: bool,
-    values: Vec<Vec<u8>>,
-}
-
-/// Encodes a map from an index to an address, or to an address and port.
-fn map_messages(table: &str, map: &MapRef, targets: &MapValues) -> Vec<Message> {
-    const TYPE_INTEGER: u32 = 4;
-    const TYPE_IPV4: u32 = 7;
-    const TYPE_IPV6: u32 = 8;
-    const TYPE_INET_SERVICE: u32 = 13;
-    const FLAG_MAP: u32 = 8;
-    let (address, bytes) = if targets.is_v4 {
-        (TYPE_IPV4, 4)
-    } else {
-        (TYPE_IPV6, 16)
-    };
-    let (kind, bytes) = if targets.has_ports {
-        (address << 6 | TYPE_INET_SERVICE, bytes + 4)
-    } else {
-        (address, bytes)
-    };
-    let set = Attributes::default()
-        .text(1, table)
-        .text(2, &map.name)
-        .be32(3, FLAG_MAP)
-        .be32(4, TYPE_INTEGER)
-        .be32(5, 4)
-        .be32(6, kind)
-        .be32(7, bytes)
-        .be32(10, map.id);
-    let mut messages = vec![message(NEW_SET, flag::CREATE, INET, set)];
-    let numbered: Vec<(u32, &Vec<u8>)> = (0..).zip(&targets.values).collect();
-    for chunk in numbered.chunks(ELEMENTS_MAX) {
-        let mut elements = Attributes::default();
-        for (key, target) in chunk {
-            let element = Attributes::default()
-                // `numgen` produces keys in native byte order.
-                .nest(1, Attributes::default().bytes(1, &key.to_ne_bytes()))
-                .nest(2, Attributes::default().bytes(1, target));
-            elements = elements.nest(1, element);
-        }
-        let elements = Attributes::default()
-            .text(1, table)
-            .text(2, &map.name)
-            .nest(3, elements)
-            .be32(4, map.id);
-        messages.push(message(NEW_ELEMENT, flag::CREATE, INET, elements));
-    }
-    messages
-}
-
 type Encoded = Vec<(&'static str, Attributes)>;
 
-/// Encodes one expression. `map` is used by expressions that pick one of several targets.
+/// Encodes one expression. `map` names its set or map, if it has one.
 fn encode(expression: &Expression, map: &MapRef) -> Encoded {
     match expression {
         Expression::Family(family) => match_family(*family),
@@ -369,7 +285,38 @@ fn encode(expression: &Expression, map: &MapRef) -> Encoded {
         Expression::SetMark(bits) => change_mark(*bits, *bits),
         Expression::ClearMark(bits) => change_mark(*bits, 0),
         Expression::Count => vec![("counter", Attributes::default())],
+        Expression::DestinationIn(addresses) => {
+            let is_v4 = addresses.iter().all(IpAddr::is_ipv4);
+            vec![load_destination(is_v4), ("lookup", lookup(map))]
+        }
+        Expression::DnatByDestination(pairs) => {
+            let is_v4 = pairs.iter().all(|(destination, _)| destination.is_ipv4());
+            let family = if is_v4 { Family::V4 } else { Family::V6 };
+            vec![load_destination(is_v4), translate(map), dnat(family, None)]
+        }
     }
+}
+
+/// Loads the destination address into register 1.
+fn load_destination(is_v4: bool) -> (&'static str, Attributes) {
+    if is_v4 {
+        payload(NETWORK_HEADER, 16, 4)
+    } else {
+        payload(NETWORK_HEADER, 24, 16)
+    }
+}
+
+/// Returns the attributes that look register 1 up in a set or a map. A miss ends the rule.
+fn lookup(map: &MapRef) -> Attributes {
+    Attributes::default()
+        .text(1, &map.name)
+        .be32(2, REGISTER_1)
+        .be32(4, map.id)
+}
+
+/// Replaces register 1 by its value in the map.
+fn translate(map: &MapRef) -> (&'static str, Attributes) {
+    ("lookup", lookup(map).be32(3, REGISTER_1))
 }
 
 fn match_family(family: Family) -> Encoded {
@@ -469,12 +416,7 @@ fn pick_random(count: usize, map: &MapRef) -> Encoded {
         .be32(1, REGISTER_1)
         .be32(2, count as u32)
         .be32(3, NFT_NG_RANDOM);
-    let lookup = Attributes::default()
-        .text(1, &map.name)
-        .be32(2, REGISTER_1)
-        .be32(3, REGISTER_1)
-        .be32(4, map.id);
-    vec![("numgen", numgen), ("lookup", lookup)]
+    vec![("numgen", numgen), translate(map)]
 }
 
 fn meta(key: u32) -> (&'static str, Attributes) {
@@ -562,7 +504,6 @@ fn match_interface(key: u32, name: &str, equal: bool) -> Encoded {
 
 /// Encodes an address match. `v4` and `v6` are the address's byte offsets in the IP header.
 fn match_address(prefix: &IpNet, v4: u32, v6: u32, equal: bool) -> Encoded {
-    const NETWORK_HEADER: u32 = 1;
     let expected = octets(prefix.network());
     let netmask = octets(prefix.netmask());
     let offset = if prefix.addr().is_ipv4() { v4 } else { v6 };
@@ -629,20 +570,5 @@ mod tests {
             fingerprint(&Ruleset { chains }),
             "content-3b613703d3dbc59d-1"
         );
-    }
-
-    #[test]
-    fn large_maps_are_split_into_messages_below_the_length_limit() {
-        for (address, has_port) in [("10.0.0.1", false), ("fd00::1", true)] {
-            let address: IpAddr = address.parse().unwrap();
-            let choice = if has_port {
-                Expression::DnatToAny(vec![(address, 80); 2500])
-            } else {
-                Expression::DnatAddressAny(vec![address; 2500])
-            };
-            let messages = map_messages("skep", &MapRef::default(), &map_values(&choice).unwrap());
-            assert_eq!(messages.len(), 1 + 3);
-            assert!(messages.iter().all(|m| m.payload.len() < 1 << 16));
-        }
     }
 }

@@ -9,6 +9,7 @@
 
 mod encode;
 mod kernel;
+mod set;
 
 pub(crate) use kernel::{Firewall, ForeignForward, PreparedTable, drop_policy_chains};
 
@@ -176,6 +177,12 @@ pub(crate) enum Expression {
     ClearMark(u32),
     /// Counts packets, until the table changes.
     Count,
+    /// The destination is one of these addresses. The list must be non-empty and of one IP family.
+    /// Needs `Family` before it.
+    DestinationIn(Vec<IpAddr>),
+    /// Like `DnatAddress`, to the address that is paired with the destination. Ends the rule for
+    /// any other destination. The list must be non-empty and of one IP family.
+    DnatByDestination(Vec<(IpAddr, IpAddr)>),
 }
 
 /// A whole table of the `inet` family.
