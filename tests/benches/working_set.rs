@@ -50,7 +50,7 @@ pub(crate) fn measure(report: &mut Report) {
         .get(smallest)
         .map_or(f64::INFINITY, |mib| *mib as f64);
     let what = "smallest cgroup of an idle manager without refaults";
-    report.add_row(what, "MiB", mib, None, Budget::None);
+    report.add_row(what, "MiB", mib, None, Budget::AtMost(10.0));
 }
 
 /// A memory cgroup for one agent. It is below the node's cgroup, and so is removed with the node.

@@ -6,7 +6,7 @@ use crate::secrets::SecretTransfer;
 use crate::stored_files::StoredFiles;
 use crate::{
     bundles, catalog, cluster_requests, collect_metrics, data_restore, health, heap, host, metrics,
-    nightly, os, provision, site, storage_monitor, upgrade,
+    nightly, os, provision, readahead, site, storage_monitor, upgrade,
 };
 use skep_backend::caller;
 use skep_base::reactor::Timer;
@@ -61,6 +61,7 @@ pub(super) fn start(
     spawn(executor.networks().clone().watch_resolvers()).detach();
     spawn(files.keep()).detach();
     spawn(heap::trim_periodically()).detach();
+    spawn(readahead::limit_when_thrashing()).detach();
     spawn(host::follow_devices(executor.clone())).detach();
     storage_monitor::spawn(engine, executor);
     data_restore::start(engine.clone(), executor.restore_staging(), node.clone());

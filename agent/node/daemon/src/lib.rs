@@ -37,6 +37,7 @@ mod nightly;
 mod os;
 mod peers;
 mod provision;
+mod readahead;
 mod recovery;
 mod replication;
 mod runtime;
