@@ -86,7 +86,7 @@ fn measure_transfers(report: &mut Report) {
     let lines = [BACKUP.to_owned(), format!("{RESTORE} --force")];
     for ((name, line), peer) in ["backup", "restore"].iter().zip(lines).zip(peers) {
         let (took, [client, agent]) = time_skep(&shop, &line);
-        let budget = Budget::AtMostTimesPeer(1.5);
+        let budget = Budget::AtMostTimesPeer(1.3);
         report.add_time(&format!("a {name} of 2 GB"), took, Some(peer), budget);
         report.add_row("  the client's memory", "MiB", client, None, MEMORY_MAX);
         report.add_row("  the agent's memory", "MiB", agent, None, MEMORY_MAX);

@@ -57,7 +57,9 @@ const API_VERSION: (u32, u32) = (1, 51);
 /// The version used if the daemon does not report one.
 const OLDEST_VERSION: (u32, u32) = (1, 24);
 /// Chunk size of uploads.
-const UPLOAD_CHUNK_BYTES: usize = 64 * 1024;
+const UPLOAD_CHUNK_BYTES: usize = 128 << 10;
+/// How far a thread reads an upload ahead. With less, it and the connection would take turns.
+const UPLOAD_AHEAD_BYTES: usize = 4 * UPLOAD_CHUNK_BYTES;
 /// Header that carries registry credentials.
 const REGISTRY_AUTH: HeaderName = HeaderName::from_static("x-registry-auth");
 /// Longer error bodies are truncated.
@@ -568,7 +570,7 @@ fn encode_body(body: RequestBody) -> (Vec<(HeaderName, String)>, Body) {
         RequestBody::Empty => (Vec::new(), empty_body()),
         RequestBody::Json(text) => whole_body("application/json", text.into()),
         RequestBody::Tar(reader) => {
-            let reader = smol::Unblock::with_capacity(UPLOAD_CHUNK_BYTES, reader);
+            let reader = smol::Unblock::with_capacity(UPLOAD_AHEAD_BYTES, reader);
             let frames = smol::stream::unfold(reader, |mut reader| async {
                 let mut chunk = vec![0; UPLOAD_CHUNK_BYTES];
                 match reader.read(&mut chunk).await {

@@ -156,14 +156,13 @@ pub(crate) fn receive(
     meter: &mut Meter,
 ) -> Result<u64, String> {
     let lost = |error: io::Error| format!("the connection was lost ({error}): export again");
-    let mut bytes = Vec::new();
     loop {
         let frame = stdcopy::next_frame(from).map_err(lost)?;
         let frame = frame.ok_or_else(|| lost(io::ErrorKind::UnexpectedEof.into()))?;
         if frame.length > FRAME_BYTES_MAX {
             return Err(format!("the daemon sent a frame of {} bytes", frame.length));
         }
-        bytes.resize(frame.length, 0);
+        let mut bytes = vec![0; frame.length];
         from.read_exact(&mut bytes).map_err(lost)?;
         if frame.stream == DATA_STREAM {
             to.write_all(&bytes).map_err(|error| {

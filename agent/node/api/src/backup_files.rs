@@ -6,7 +6,7 @@
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
-use crate::images::blocking_io::{TimeoutReader, stream_writes};
+use crate::images::blocking_io::{BodyReader, stream_writes};
 use skep_backend::System;
 use skep_backup::destination::{Directory, Files as _};
 use skep_base::error::{Error, Result};
@@ -153,9 +153,7 @@ async fn read<B: System>(call: Call<B>) -> Result<Reply> {
 async fn write<B: System>(call: Call<B>) -> Result<Reply> {
     let place = Place::of(&call).await?;
     let name = call.query.text("name").to_owned();
-    let mut content = TimeoutReader {
-        reader: call.into_reader(),
-    };
+    let mut content = BodyReader::for_file(call.into_reader());
     let written = unblock(move || {
         let written = place
             .checked()

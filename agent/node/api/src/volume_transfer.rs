@@ -5,7 +5,7 @@ use crate::http::request::Call;
 use crate::http::response::{self, MULTIPLEXED_STREAM, Reply};
 use crate::http::router::Router;
 use crate::http::stdcopy::frame_with_type;
-use crate::images::blocking_io::TimeoutReader;
+use crate::images::blocking_io::BodyReader;
 use crate::proxy;
 use skep_backend::{ExportItem, MovedDirectory, Peers, Replicas, System, VolumeArchive, Volumes};
 use skep_base::error::{Error, Kind, Result};
@@ -203,9 +203,7 @@ async fn import<B: Peers + Replicas + System + Volumes>(call: Call<B>) -> Result
         let relayed = proxy::post_stream(call, &contact, &uri).await;
         return relayed.map_err(|e| remote_error(&node, &name, &holder, e));
     }
-    let data = Box::new(TimeoutReader {
-        reader: call.into_reader(),
-    });
+    let data = Box::new(BodyReader::for_file(call.into_reader()));
     let archive = VolumeArchive { data, moved };
     node.volume_import(&name, force, Some(archive)).await?;
     Ok(response::no_content())

@@ -17,9 +17,13 @@ use std::net::Shutdown;
 
 /// Streams on one connection. A client that needs more opens another connection.
 const STREAMS_MAX: u32 = 64;
+/// Unread bytes of one stream, and unacknowledged bytes of a connection: 400 Mbit/s at the round
+/// trip of Wi-Fi, which is up to 20 ms.
+const STREAM_WINDOW: u32 = 1 << 20;
 /// Unread bytes of one connection. A few streams may stall without stopping the others.
-const CONNECTION_WINDOW: u32 = 8 * limits::STREAM_WINDOW;
-const COPY_BYTES: usize = 16 << 10;
+const CONNECTION_WINDOW: u32 = 4 * STREAM_WINDOW;
+const COPY_BYTES_MIN: usize = 4 << 10;
+const COPY_BYTES_MAX: usize = 128 << 10;
 
 /// A client that has proved to hold a key, which the swarm may not know.
 pub struct ClientConnection {
@@ -38,9 +42,9 @@ pub struct ClientStream {
 pub(crate) fn transport_config() -> quinn::TransportConfig {
     let mut config = protocol::transport_config();
     config
-        .stream_receive_window(limits::STREAM_WINDOW.into())
+        .stream_receive_window(STREAM_WINDOW.into())
         .receive_window(CONNECTION_WINDOW.into())
-        .send_window(limits::SEND_WINDOW)
+        .send_window(STREAM_WINDOW.into())
         .crypto_buffer_size(limits::CRYPTO_BUFFER);
     config
 }
@@ -99,6 +103,26 @@ impl ClientConnection {
     }
 }
 
+/// The buffer for one direction of a stream. Most streams carry a few lines, so it starts small. A
+/// transfer makes it grow, because each write costs a system call and wakes its reader.
+struct CopyBuffer {
+    bytes: Vec<u8>,
+}
+
+impl CopyBuffer {
+    fn new() -> Self {
+        Self {
+            bytes: vec![0; COPY_BYTES_MIN],
+        }
+    }
+
+    fn grow_if_filled(&mut self, count: usize) {
+        if count == self.bytes.len() && count < COPY_BYTES_MAX {
+            self.bytes = vec![0; 2 * count];
+        }
+    }
+}
+
 impl ClientStream {
     /// Copies between the client and `socket`, whose other end then behaves as if the client were
     /// local: it sees the end of the input as a half-close, and a lost client as a close.
@@ -115,18 +139,21 @@ impl ClientStream {
         let stopped = send.stopped();
         let mut to_api = socket.clone();
         let up = async {
-            while let Some(chunk) = receive.read_chunk(COPY_BYTES, true).await? {
+            let mut buffer = CopyBuffer::new();
+            while let Some(count) = receive.read(&mut buffer.bytes).await? {
                 // An API that reads no more may still have a response to deliver.
-                let _ = to_api.write_all(&chunk.bytes).await;
+                let _ = to_api.write_all(&buffer.bytes[..count]).await;
+                buffer.grow_if_filled(count);
                 smol::future::yield_now().await;
             }
             let _ = to_api.shutdown(Shutdown::Write);
             std::future::pending().await
         };
         let down = async {
-            let mut buffer = vec![0; COPY_BYTES];
-            while let Ok(count @ 1..) = socket.read(&mut buffer).await {
-                send.write_all(&buffer[..count]).await?;
+            let mut buffer = CopyBuffer::new();
+            while let Ok(count @ 1..) = socket.read(&mut buffer.bytes).await {
+                send.write_all(&buffer.bytes[..count]).await?;
+                buffer.grow_if_filled(count);
             }
             send.finish()?;
             std::future::pending().await

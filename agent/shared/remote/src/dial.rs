@@ -1,8 +1,7 @@
 //! Connects to one address, and checks who answers.
 
 use crate::protocol::{self, ALPN, CID_PREFIX, Greeting, KeyPossession, OPEN};
-use crate::socket::{self, PlainSocket};
-use crate::{KeyFile, Stream, trust};
+use crate::{KeyFile, Stream, socket, trust};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{
     ClientConfig, Connection, ConnectionError, ConnectionId, Endpoint, TransportErrorCode,
@@ -65,9 +64,7 @@ pub(crate) async fn dial(
     trust_root: &str,
     addr: SocketAddr,
 ) -> io::Result<Link> {
-    let socket = Arc::new(PlainSocket {
-        socket: socket::bind(addr.is_ipv4())?,
-    });
+    let socket = socket::for_quic(addr.is_ipv4())?;
     let runtime = Arc::new(quinn::SmolRuntime);
     let endpoint = Endpoint::new_with_abstract_socket(Default::default(), None, socket, runtime)?;
     let connecting = endpoint.connect_with(config, addr, "manager.skep");

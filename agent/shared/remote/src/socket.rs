@@ -1,7 +1,8 @@
-//! A UDP socket for QUIC that sets no option. quinn's own needs some that Wine lacks.
+//! The client's UDP sockets.
 
 use quinn::udp::{RecvMeta, Transmit};
-use quinn::{AsyncUdpSocket, UdpPoller};
+use quinn::{AsyncUdpSocket, Runtime as _, SmolRuntime, UdpPoller};
+use rustix::net::sockopt::set_socket_recv_buffer_size;
 use smol::Async;
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -9,9 +10,28 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+/// The receive buffer holds all that a manager sends before it waits for an acknowledgement.
+const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
+
+/// Opens a socket for one QUIC connection. Where it can, the kernel segments and coalesces its
+/// packets (GSO and GRO), so that a transfer needs few system calls on both sides.
+pub(crate) fn for_quic(is_v4: bool) -> io::Result<Arc<dyn AsyncUdpSocket>> {
+    let socket = bind(is_v4)?;
+    // With a smaller buffer, a transfer only loses more packets.
+    let _ = set_socket_recv_buffer_size(&socket, RECEIVE_BUFFER_BYTES);
+    match SmolRuntime.wrap_udp_socket(socket.into_inner()?) {
+        Ok(socket) => Ok(socket),
+        // quinn's socket needs options that Wine lacks.
+        Err(_) => Ok(Arc::new(PlainSocket {
+            socket: bind(is_v4)?,
+        })),
+    }
+}
+
+/// A socket for QUIC that sets no option.
 #[derive(Debug)]
-pub(crate) struct PlainSocket {
-    pub(crate) socket: Async<UdpSocket>,
+struct PlainSocket {
+    socket: Async<UdpSocket>,
 }
 
 /// Opens a socket on a free port.

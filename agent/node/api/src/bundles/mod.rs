@@ -73,7 +73,7 @@ async fn deploy<B: Backend>(call: Call<B>) -> Result<Reply> {
     }
     let is_restricted = !call.origin.is_trusted();
     let reader = call.into_reader();
-    let upload = Box::new(BufReader::new(blocking_io::TimeoutReader { reader }));
+    let upload = Box::new(BufReader::new(blocking_io::BodyReader::for_file(reader)));
     let events = start(api, is_restricted, None, upload);
     Ok(response::ndjson(events.map(Ok)))
 }

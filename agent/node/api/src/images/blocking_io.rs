@@ -3,99 +3,136 @@
 
 use skep_backend::Reader;
 use skep_base::error::{Error, Result};
+use skep_base::reactor::Timer;
+use skep_base::threads::{Task, spawn};
 use smol::channel::{Receiver, Sender, bounded};
+use smol::future::or;
 use smol::io::AsyncReadExt as _;
 use smol::stream::Stream;
 use std::io::{self, BufRead, Cursor, Read, Write};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Maximum chunks queued for a slow client.
 const CHUNKS_MAX: usize = 2;
 /// Chunk size. Each chunk costs a switch between threads.
 const CHUNK_BYTES: usize = 256 << 10;
+/// A chunk is passed on unfilled when the client has sent nothing for this long.
+const PAUSE: Duration = Duration::from_millis(2);
 /// Idle timeout for a file upload. A modem can be offline for almost a minute, and TCP's
 /// exponential backoff can double that.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A blocking reader over a request body. The connection's thread collects the body's frames, which
-/// are small, into chunks.
-pub(super) struct BodyReader {
+/// A blocking reader over a request body. From the first read on, the connection's thread collects
+/// the body's frames, which are small, into chunks.
+pub(crate) struct BodyReader {
+    /// The body and the chunks' sender, until the first read. A request that is refused before that
+    /// does not ask its client for the body.
+    unread: Option<Collector>,
+    collecting: Option<Task<()>>,
     chunks: Receiver<io::Result<Vec<u8>>>,
     chunk: Cursor<Vec<u8>>,
-    _collector: smol::Task<()>,
 }
 
 impl BodyReader {
-    pub(super) fn new(mut body: Reader) -> Self {
+    /// Returns a reader that waits for the client without a limit, because a pipe may feed that.
+    pub(crate) fn new(body: Reader) -> Self {
+        Self::with_timeout(body, None)
+    }
+
+    /// Returns a reader with an idle timeout. The client uploads a file without pauses, so silence
+    /// means a lost connection. Partial data is kept for its retry.
+    pub(crate) fn for_file(body: Reader) -> Self {
+        Self::with_timeout(body, Some(IDLE_TIMEOUT))
+    }
+
+    fn with_timeout(body: Reader, idle_timeout: Option<Duration>) -> Self {
         let (sender, chunks) = bounded(1);
-        let collect = async move {
-            loop {
-                let chunk = read_chunk(&mut body).await;
-                let has_more = chunk.as_ref().is_ok_and(|it| it.len() == CHUNK_BYTES);
-                if sender.send(chunk).await.is_err() || !has_more {
-                    return;
-                }
-            }
-        };
         Self {
+            unread: Some(Collector {
+                body,
+                idle_timeout,
+                sender,
+            }),
+            collecting: None,
             chunks,
             chunk: Cursor::default(),
-            _collector: skep_base::threads::spawn(collect),
         }
     }
-}
-
-/// Reads a chunk, which is short only at the end of the body.
-async fn read_chunk(body: &mut Reader) -> io::Result<Vec<u8>> {
-    let mut chunk = vec![0; CHUNK_BYTES];
-    let mut count = 0;
-    while count < chunk.len() {
-        match body
-            .read(chunk.get_mut(count..).unwrap_or_default())
-            .await?
-        {
-            0 => chunk.truncate(count),
-            read => count += read,
-        }
-    }
-    Ok(chunk)
 }
 
 impl Read for BodyReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.chunk.fill_buf()?.is_empty()
-            && let Ok(next) = self.chunks.recv_blocking()
-        {
+        if let Some(collector) = self.unread.take() {
+            self.collecting = Some(spawn(collector.run()));
+        }
+        if self.chunk.fill_buf()?.is_empty() {
+            let Ok(next) = self.chunks.recv_blocking() else {
+                return Err(io::Error::other("the request's body has failed before"));
+            };
             self.chunk = Cursor::new(next?);
         }
         Read::read(&mut self.chunk, buffer)
     }
 }
 
-/// A blocking reader with an idle timeout. The client uploads a file without pauses, so silence
-/// means a lost connection. Partial data is kept for its retry.
-pub(crate) struct TimeoutReader {
-    pub(crate) reader: Reader,
+struct Collector {
+    body: Reader,
+    idle_timeout: Option<Duration>,
+    sender: Sender<io::Result<Vec<u8>>>,
 }
 
-impl Read for TimeoutReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        read_with_timeout(IDLE_TIMEOUT, &mut self.reader, buffer)
+impl Collector {
+    /// Sends the body's chunks, and then its error, or else empty chunks for as long as they are read.
+    async fn run(mut self) {
+        let mut buffer = vec![0; CHUNK_BYTES];
+        loop {
+            let mut count = 0;
+            let filled = self.fill(&mut buffer, &mut count).await;
+            // What has arrived before an error is kept for the client's retry.
+            if count > 0 {
+                let _ = self.sender.send(Ok(buffer[..count].to_vec())).await;
+            }
+            match filled {
+                Ok(true) => {}
+                Ok(false) => break,
+                Err(error) => {
+                    let _ = self.sender.send(Err(error)).await;
+                    return;
+                }
+            }
+        }
+        while self.sender.send(Ok(Vec::new())).await.is_ok() {}
+    }
+
+    /// Reads until the buffer is full or the client pauses. Returns false at the end of the body.
+    async fn fill(&mut self, buffer: &mut [u8], count: &mut usize) -> io::Result<bool> {
+        while *count < buffer.len() {
+            let patience = match *count {
+                0 => self.idle_timeout,
+                _ => Some(PAUSE),
+            };
+            let read = async { Some(self.body.read(&mut buffer[*count..]).await) };
+            match or(read, expire(patience)).await {
+                Some(Ok(0)) => return Ok(false),
+                Some(read) => *count += read?,
+                None if *count > 0 => break,
+                None => {
+                    let message =
+                        format!("no data received for {:?}", patience.unwrap_or_default());
+                    return Err(io::Error::new(io::ErrorKind::TimedOut, message));
+                }
+            }
+        }
+        Ok(true)
     }
 }
 
-fn read_with_timeout(
-    timeout: Duration,
-    reader: &mut Reader,
-    buffer: &mut [u8],
-) -> io::Result<usize> {
-    let idle = async {
-        smol::Timer::after(timeout).await;
-        let message = format!("no data received for {timeout:?}");
-        Err(io::Error::new(io::ErrorKind::TimedOut, message))
-    };
-    // Not async-io's `block_on`, which would also run the process's I/O reactor on this thread.
-    smol::future::block_on(smol::future::or(reader.read(buffer), idle))
+async fn expire<T>(after: Option<Duration>) -> Option<T> {
+    match after {
+        Some(after) => Timer::at(Instant::now() + after).await,
+        None => std::future::pending().await,
+    }
+    None
 }
 
 struct ChannelWriter {
@@ -169,13 +206,26 @@ mod tests {
     #[test]
     fn reads_available_data_and_then_times_out_on_an_idle_client() {
         let (local, mut remote) = std::os::unix::net::UnixStream::pair().unwrap();
-        let mut reader: Reader = Box::pin(smol::Async::new(local).unwrap());
         remote.write_all(b"some").unwrap();
+        let body = Box::pin(smol::Async::new(local).unwrap());
+        let mut reader = BodyReader::with_timeout(body, Some(Duration::from_millis(1)));
         let mut buffer = [0; 8];
-        let mut read = |timeout| read_with_timeout(timeout, &mut reader, &mut buffer);
-        assert_eq!(read(IDLE_TIMEOUT).unwrap(), 4);
-        let error = read(Duration::from_millis(1)).unwrap_err();
+        assert_eq!(reader.read(&mut buffer).unwrap(), 4);
+        let error = reader.read(&mut buffer).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+        assert!(reader.read(&mut buffer).is_err(), "a cut body has no end");
+    }
+
+    #[test]
+    fn reads_a_body_of_any_length_and_then_its_end_each_time() {
+        for length in [0, 1, CHUNK_BYTES, 3 * CHUNK_BYTES + 1] {
+            let body: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();
+            let mut reader = BodyReader::new(Box::pin(smol::io::Cursor::new(body.clone())));
+            let mut read = Vec::new();
+            reader.read_to_end(&mut read).unwrap();
+            assert!(read == body, "{length} bytes");
+            assert_eq!(reader.read(&mut [0]).unwrap(), 0);
+        }
     }
 
     #[test]

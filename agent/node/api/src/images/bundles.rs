@@ -48,9 +48,7 @@ pub(crate) fn load_signed<B: Events + SwarmImages>(call: Call<B>, keys: Vec<Publ
     let is_quiet = call.query.flag("quiet");
     let expected_id = call.query.text("id").to_owned();
     let node = call.node.clone();
-    let body = blocking_io::TimeoutReader {
-        reader: call.into_reader(),
-    };
+    let body = blocking_io::BodyReader::for_file(call.into_reader());
     stream_lines(move |emit| {
         let bundle = load(&node, body, &keys, is_quiet, emit)?;
         // The client deploys the stack that it read, which must be the signed one.

@@ -5,7 +5,7 @@ use super::backup::parse_restore;
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
-use crate::images::blocking_io::TimeoutReader;
+use crate::images::blocking_io::BodyReader;
 use skep_backend::{Backups, RestoreWithVolumes, VolumeUpload};
 use skep_base::error::{Error, Result};
 use skep_control::state::BACKUP_BYTES_MAX;
@@ -56,9 +56,7 @@ async fn stage<B: Backups>(call: Call<B>) -> Result<Reply> {
     let upload = VolumeUpload {
         names,
         is_tar: call.query.flag("tar"),
-        data: Box::new(TimeoutReader {
-            reader: call.into_reader(),
-        }),
+        data: Box::new(BodyReader::for_file(call.into_reader())),
     };
     node.stage_volumes(&session, upload).await?;
     Ok(response::no_content())

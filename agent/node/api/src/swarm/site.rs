@@ -6,7 +6,7 @@
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::{RouteTarget, Router};
-use crate::images::blocking_io::TimeoutReader;
+use crate::images::blocking_io::BodyReader;
 use crate::proxy;
 use skep_backend::{Leadership, Peers, SiteLeader, SwarmRequests};
 use skep_base::error::{Error, Result};
@@ -73,7 +73,8 @@ async fn take_blob<B: Peers + SiteLeader>(call: Call<B>) -> Result<Reply> {
     match node.leader().await {
         Leadership::Local => {
             let reader = call.into_reader();
-            node.take_blob(Box::new(TimeoutReader { reader })).await?;
+            node.take_blob(Box::new(BodyReader::for_file(reader)))
+                .await?;
             Ok(response::no_content())
         }
         Leadership::Remote(leader) if !call.origin.is_node() => {

@@ -6,7 +6,7 @@
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::{RouteTarget, Router};
-use crate::images::blocking_io::TimeoutReader;
+use crate::images::blocking_io::BodyReader;
 use crate::images::bundles::trusted_keys;
 use crate::proxy;
 use skep_backend::{Images, Peers, SwarmRequests, SwarmView, Upgrades};
@@ -64,10 +64,7 @@ async fn upload<B: Images + SwarmView>(mut call: Call<B>) -> Result<Reply> {
     require_manager(&mut call).await?;
     let digest: Digest = call.param("digest").parse()?;
     let store = call.node.images().clone();
-    let mut body = TimeoutReader {
-        reader: call.into_reader(),
-    }
-    .take(release::ARCHIVE_BYTES_MAX);
+    let mut body = BodyReader::for_file(call.into_reader()).take(release::ARCHIVE_BYTES_MAX);
     let stored = unblock(move || {
         let mut blob = store.pin_blob(digest);
         blob.write(&mut body).map(|()| BackgroundDrop::new(blob))

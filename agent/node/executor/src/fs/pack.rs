@@ -63,12 +63,12 @@ pub(crate) fn tar_stream(
 
 /// A writer that hands each write to a function, as one chunk of a stream.
 pub(crate) struct ChunkWriter<'a> {
-    pub(crate) send: &'a dyn Fn(Vec<u8>) -> io::Result<()>,
+    pub(crate) send: &'a dyn Fn(&[u8]) -> io::Result<()>,
 }
 
 impl Write for ChunkWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        (self.send)(bytes.to_vec()).map(|()| bytes.len())
+        (self.send)(bytes).map(|()| bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -83,8 +83,8 @@ fn write_archive(
     scope: ArchiveScope,
     chunks: &Sender<Result<Vec<u8>>>,
 ) -> io::Result<()> {
-    let send = |chunk| {
-        let sent = chunks.send_blocking(Ok(chunk));
+    let send = |chunk: &[u8]| {
+        let sent = chunks.send_blocking(Ok(chunk.to_vec()));
         sent.map_err(|_| io::ErrorKind::BrokenPipe.into())
     };
     let parent = path.parent().unwrap_or(Path::new("/"));

@@ -92,7 +92,7 @@ impl Export {
         self.report("Listing the files", 0, 0)?;
         let total = Snapshot::estimate(&self.root)?;
         let frozen = (!self.has_writers()?).then(|| self.freeze()).transpose()?;
-        let send = |chunk| self.send(Ok(ExportItem::Data(chunk)));
+        let send = |chunk: &[u8]| self.send(Ok(ExportItem::Data(chunk.to_vec())));
         let mut tar = TarWriter::new(ChunkWriter { send: &send }, Format::Pax);
         let mut paused = Duration::ZERO;
         if let Some(frozen) = frozen.filter(|it| it.deadline().is_none()) {

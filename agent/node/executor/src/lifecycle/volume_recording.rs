@@ -158,7 +158,7 @@ impl Executor {
         if volumes.copy_ledgers(names, &ledgers)? {
             sources.push(workspace.source(LEDGERS, &ledgers));
         }
-        let send_data = |bytes: Vec<u8>| {
+        let send_data = |bytes: &[u8]| {
             let mut parts = bytes.chunks(ITEM_BYTES);
             parts.try_for_each(|part| send(items, Ok(ExportItem::Data(part.to_vec()))))
         };
