@@ -47,7 +47,7 @@ async fn show<B: Replicas>(call: Call<B>) -> Result<Reply> {
 
 async fn change<B: Replicas>(mut call: Call<B>) -> Result<Reply> {
     let body: Value = call.optional_json().await?;
-    let request = serde_json::from_value(body)
+    let request = skep_types::from_value(&body)
         .map_err(|e| Error::invalid(format!("invalid volume request: {e}")))?;
     Ok(response::json(&call.node.change_volume(request).await?))
 }

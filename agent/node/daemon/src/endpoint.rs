@@ -3,8 +3,8 @@
 
 use skep_base::error::Result;
 use skep_base::mutex::lock;
+use skep_base::threads::Task;
 use skep_transport::Transport;
-use smol::Task;
 use std::sync::{Arc, Mutex};
 
 /// A cloneable handle to the port.

@@ -6,11 +6,11 @@
 use super::engine_handle::{EngineHandle, Message};
 use skep_base::reactor::Timer;
 use skep_base::threads;
+use skep_base::threads::Task;
 use skep_control::engine::AnyInput;
 use skep_control::model::{PathInventory, PathQuery, PathState};
 use skep_control::wire::NodeRecords;
 use skep_executor::Executor;
-use smol::Task;
 use smol::future::or;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -8,6 +8,7 @@
 
 use super::engine_handle::EngineHandle;
 use skep_base::reactor::Timer;
+use skep_base::threads::Task;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
@@ -23,7 +24,7 @@ const TIMEOUT_MIN: Duration = Duration::from_millis(100);
 /// An armed watchdog. Dropping it disarms it.
 pub(super) struct Watchdog {
     address: SocketAddr,
-    _feeding: smol::Task<()>,
+    _feeding: Task<()>,
 }
 
 impl Watchdog {

@@ -50,6 +50,8 @@ pub mod socket_options;
 #[cfg(target_os = "linux")]
 pub mod storage;
 #[cfg(target_os = "linux")]
+mod task;
+#[cfg(target_os = "linux")]
 pub mod threads;
 mod timeout;
 pub mod tls;

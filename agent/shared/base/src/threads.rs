@@ -10,7 +10,8 @@
 
 use crate::mutex::lock;
 use crate::reactor;
-use smol::{Executor, Task};
+pub use crate::task::Task;
+use smol::Executor;
 use std::future::Future;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -42,7 +43,7 @@ static MORE_WORK: Condvar = Condvar::new();
 /// If the first call cannot create the executor thread.
 pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> Task<T> {
     start_executor();
-    EXECUTOR.spawn(future)
+    Task::spawn(&EXECUTOR, Box::pin(future))
 }
 
 /// Returns whether the caller runs on the executor thread, which must not block.
@@ -70,12 +71,16 @@ fn run_executor() {
 /// Runs blocking work, mostly disk I/O, on a pool thread. Dropping the returned task cancels the
 /// work if it has not started.
 pub fn unblock<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Task<T> {
-    let task = BLOCKING_JOBS.spawn(async move { work() });
+    let task = Task::spawn(&BLOCKING_JOBS, Box::pin(async move { work() }));
+    announce_job();
+    task
+}
+
+fn announce_job() {
     let mut pool = pool();
     pool.queued += 1;
     MORE_WORK.notify_one();
     pool.grow();
-    task
 }
 
 /// State of the blocking thread pool.

@@ -37,58 +37,17 @@ pub mod upgrade;
 pub mod volume;
 pub mod volume_transfer;
 
+mod decode;
 mod go_json;
 
+pub use decode::{DecodeError, decode, from_value};
 pub use go_json::is_empty;
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 /// The body of a response with an error status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ErrorResponse {
     pub message: String,
-}
-
-/// Why a body could not be decoded. It displays the path of the offending field.
-pub type DecodeError = serde_path_to_error::Error<serde_json::Error>;
-
-/// Decodes a body as Go does: a member that is `null` counts as absent.
-pub fn decode<T: DeserializeOwned>(mut body: Value) -> Result<T, DecodeError> {
-    remove_nulls(&mut body);
-    serde_path_to_error::deserialize(body)
-}
-
-fn remove_nulls(value: &mut Value) {
-    match value {
-        Value::Object(members) => {
-            members.retain(|_, member| !member.is_null());
-            members.values_mut().for_each(remove_nulls);
-        }
-        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
-        _ => {}
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::json;
-    use std::collections::BTreeMap;
-
-    type Lists = BTreeMap<String, Vec<u8>>;
-
-    #[test]
-    fn null_members_count_as_absent() {
-        let lists: Vec<Lists> = decode(json!([{"a": null, "b": [1]}])).unwrap();
-        assert_eq!(lists, [Lists::from([("b".into(), vec![1])])]);
-    }
-
-    #[test]
-    fn errors_name_the_field() {
-        let error = decode::<Lists>(json!({"b": [1, "x"]})).unwrap_err();
-        assert!(error.to_string().starts_with("b[1]: "), "{error}");
-    }
 }

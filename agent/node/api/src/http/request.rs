@@ -17,6 +17,7 @@ use skep_backend::Reader;
 use skep_base::error::{Error, Result};
 use skep_control::model::NodeId;
 use skep_images::registry::Login;
+use skep_types::DecodeError;
 use smol::future::FutureExt as _;
 use smol::io::AsyncRead;
 use smol::net::unix::UnixStream;
@@ -291,17 +292,12 @@ fn count_values(json: &[u8]) -> usize {
 
 /// Deserializes a part of a body whose nulls are already removed.
 pub(crate) fn from_value<T: DeserializeOwned>(value: Value) -> Result<T> {
-    serde_path_to_error::deserialize(value).map_err(|e| {
-        let path = e.path().to_string();
-        let inner = e.inner().to_string();
-        if let Some(message) = unknown_variant_message(&path, &inner) {
-            return Error::invalid(message);
-        }
-        match path.as_str() {
-            "." => Error::invalid(format!("invalid JSON: {}", e.inner())),
-            path => Error::invalid(format!("invalid JSON: {path}: {}", e.inner())),
-        }
-    })
+    skep_types::from_value(&value).map_err(invalid_field)
+}
+
+fn invalid_field(error: DecodeError) -> Error {
+    let message = unknown_variant_message(error.path(), &error.reason());
+    Error::invalid(message.unwrap_or_else(|| format!("invalid JSON: {error}")))
 }
 
 /// Returns Docker's message for an unknown enum value, such as `invalid Role: "x"`.

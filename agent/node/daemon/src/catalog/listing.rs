@@ -7,9 +7,9 @@ use crate::stored_files::LISTING;
 use serde::{Deserialize, Serialize};
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Result};
-use skep_base::threads::spawn;
+use skep_base::threads::{Task, spawn};
 use skep_control::catalog::listing::Listing;
-use smol::{Task, Timer};
+use smol::Timer;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -23,13 +23,12 @@ use skep_base::clock;
 use skep_base::error::Result;
 use skep_base::mutex::lock;
 use skep_base::reactor::Timer;
-use skep_base::threads::spawn;
+use skep_base::threads::{Task, spawn};
 use skep_control::engine::{Operation, View};
 use skep_control::health::{
     AgentFaults, AlertSettings, INTERVAL_MS, Kind, Monitor, Notifier, Sensors,
 };
 use skep_types::condition::Conditions;
-use smol::Task;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 

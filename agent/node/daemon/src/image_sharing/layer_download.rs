@@ -8,6 +8,7 @@ use super::protocol::{
 use skep_base::clock::monotonic;
 use skep_base::error::{Error, Result};
 use skep_base::mutex::lock;
+use skep_base::threads::Task;
 use skep_control::distribution::scheduler::{
     DownloadAction, Downloader, PartRequest, PartResponse, PartSet,
 };
@@ -118,7 +119,7 @@ impl ImageSharing {
                     let task = self
                         .clone()
                         .download_part(download.clone(), source, request);
-                    tasks.retain(|task: &smol::Task<()>| !task.is_finished());
+                    tasks.retain(|task: &Task<()>| !task.is_finished());
                     tasks.push(skep_base::threads::spawn(task));
                 }
                 DownloadAction::Wait(until) => {

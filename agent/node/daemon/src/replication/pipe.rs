@@ -7,6 +7,7 @@
 use skep_base::clock::with_timeout;
 use skep_base::mutex::lock;
 use skep_base::threads;
+use skep_base::threads::Task;
 use smol::channel::{Receiver, Sender, unbounded};
 use smol::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use std::collections::VecDeque;
@@ -77,7 +78,7 @@ pub(super) struct Pipe {
     frames: Sender<Vec<u8>>,
     /// Bytes read, for which no credit has been sent.
     consumed: usize,
-    _receiving: smol::Task<()>,
+    _receiving: Task<()>,
 }
 
 impl Pipe {

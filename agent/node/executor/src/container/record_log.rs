@@ -81,7 +81,7 @@ impl RecordLog {
         let (files, entries) = Files::open(data_dir)?;
         let default = to_json(&Record::default())?;
         let read = |entry| {
-            serde_json::from_value(fill_defaults(entry, &default))
+            skep_types::from_value(&fill_defaults(entry, &default))
                 .map_err(|e| Error::internal(e.to_string()))
         };
         let records = entries
@@ -183,7 +183,9 @@ impl Files {
 /// Returns whether an entry is that of a container which must survive a power failure.
 fn is_durable(entry: &Value) -> bool {
     let record = to_json(&Record::default()).map(|it| fill_defaults(entry.clone(), &it));
-    let record = record.ok().and_then(|it| serde_json::from_value(it).ok());
+    let record = record
+        .ok()
+        .and_then(|json| skep_types::from_value(&json).ok());
     record.is_none_or(|record| durability(&record) == Durability::Synced)
 }
 

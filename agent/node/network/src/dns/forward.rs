@@ -283,7 +283,7 @@ mod tests {
     use super::*;
     use crate::dns::upstream_health::ATTEMPT_TIMEOUT;
 
-    fn spawn_responder(upstream: UdpSocket, code: u8) -> smol::Task<()> {
+    fn spawn_responder(upstream: UdpSocket, code: u8) -> skep_base::threads::Task<()> {
         skep_base::threads::spawn(async move {
             let mut bytes = [0; 64];
             while let Ok((length, from)) = upstream.recv_from(&mut bytes).await {

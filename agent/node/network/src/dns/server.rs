@@ -12,6 +12,7 @@ use crate::firewall::RESOLVER_IP;
 use simple_dns::RCODE;
 use skep_base::error::{Error, Result};
 use skep_base::mutex::lock;
+use skep_base::threads::Task;
 use smol::future::FutureExt;
 use smol::lock::Semaphore;
 use smol::net::{TcpListener, TcpStream, UdpSocket};
@@ -119,7 +120,7 @@ struct ServerState {
 pub(crate) struct Server {
     shared: Arc<ServerState>,
     sockets: (UdpSocket, TcpListener),
-    _tasks: [smol::Task<()>; 2],
+    _tasks: [Task<()>; 2],
 }
 
 impl Server {

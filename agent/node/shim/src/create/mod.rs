@@ -253,7 +253,8 @@ fn write_plan(bundle: &Bundle, plan: &LaunchPlan) -> std::io::Result<Vec<seccomp
 }
 
 fn read_spec(bundle: &Bundle) -> std::io::Result<Spec> {
-    Ok(serde_json::from_slice(&std::fs::read(bundle.spec())?)?)
+    // libcontainer reads specs with this function, and another would need a second decoder.
+    Spec::load(bundle.spec()).map_err(std::io::Error::other)
 }
 
 fn read_filter(bundle: &Bundle) -> std::io::Result<Vec<seccomp::Instruction>> {

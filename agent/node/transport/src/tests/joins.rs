@@ -1,6 +1,7 @@
 //! Tests of joining, certificate renewal and wrong clocks.
 
 use super::*;
+use skep_base::threads::Task;
 use skep_control::model::Availability;
 
 pub(super) fn join_request(node: &Node) -> JoinRequest {
@@ -14,7 +15,7 @@ pub(super) fn join_request(node: &Node) -> JoinRequest {
 }
 
 /// Spawns a task that approves every join request.
-pub(super) fn spawn_admitter(node: &Node, ca: &RootCa, role: NodeRole) -> smol::Task<()> {
+pub(super) fn spawn_admitter(node: &Node, ca: &RootCa, role: NodeRole) -> Task<()> {
     let events = node.events.clone();
     let clock = node.clock.clone();
     let ca = RootCa::load(ca.certificate_pem(), ca.key_pem()).expect("loads");

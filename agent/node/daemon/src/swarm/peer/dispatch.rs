@@ -6,11 +6,11 @@
 use super::api_access;
 use crate::swarm::{Swarm, lock};
 use skep_base::error::Result;
+use skep_base::threads::Task;
 use skep_control::engine::{AnyInput, AnyMessage, Contact, Datagram, Input, Trust};
 use skep_control::model::NodeRole;
 use skep_transport::identity::Membership;
 use skep_transport::{Event, Settings, Transport};
-use smol::Task;
 use smol::channel::{Receiver, bounded};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
