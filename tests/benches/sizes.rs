@@ -26,7 +26,7 @@ pub(crate) fn measure(report: &mut Report) {
             continue;
         }
         let budget = if target == "aarch64" {
-            Budget::AtMost(24.0)
+            Budget::AtMost(17.0)
         } else {
             Budget::None
         };

@@ -5,3 +5,4 @@
 
 mod booted;
 mod emulated;
+mod symbols;

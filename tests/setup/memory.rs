@@ -79,19 +79,15 @@ fn run_with_memory(system: &System, mib: u32, line: &str) -> CmdOutput {
 }
 
 #[test]
-fn an_optimised_build_takes_the_lto_and_the_jobs_that_fit() {
+fn an_optimised_build_takes_the_jobs_that_fit_and_no_lto() {
     for (mib, cores, choice) in [
-        (24000, 2, "fat 2"),
-        (12000, 64, "fat 4"),
-        (11999, 2, "thin 2"),
-        (7400, 16, "thin 2"),
-        (5600, 1, "thin 1"),
+        (24000, 2, "off 2"),
+        (12000, 64, "off 8"),
+        (3000, 4, "off 2"),
+        (3000, 1, "off 1"),
     ] {
         let system = system_with_cores("choice", cores);
-        let output = run_with_memory(&system, mib, "cross/build aarch64");
-        let is_thin = choice.starts_with("thin");
-        assert_eq!(output.ok().ends_with("(thin LTO)"), is_thin, "{output}");
-        assert_eq!(output.err.contains("using thin LTO"), is_thin, "{output}");
+        run_with_memory(&system, mib, "cross/build aarch64").ok();
         let binary = fs::read_to_string(system.root.join("dist/skep-aarch64"));
         assert_eq!(binary.unwrap(), choice, "{mib} MiB and {cores} cores");
     }
@@ -100,16 +96,16 @@ fn an_optimised_build_takes_the_lto_and_the_jobs_that_fit() {
 #[test]
 fn only_an_optimised_build_is_refused_for_its_memory_and_before_it_compiles() {
     let system = system_with_cores("refusal", 4);
-    let output = run_with_memory(&system, 3600, "cross/build aarch64");
+    let output = run_with_memory(&system, 1000, "cross/build aarch64");
     output.fails_with("2000 MiB are missing");
     assert!(!output.err.contains("building"), "{output}");
     for flag in ["--quick", "--check", "--prepare"] {
-        run_with_memory(&system, 3600, &format!("cross/build {flag} aarch64")).ok();
+        run_with_memory(&system, 1000, &format!("cross/build {flag} aarch64")).ok();
     }
 }
 
 #[test]
-fn a_release_neither_builds_nor_packs_with_thin_lto() {
+fn a_release_neither_builds_nor_packs_without_fat_lto() {
     let system = system_with_cores("release", 2);
     let version = env!("CARGO_PKG_VERSION");
     let build = format!("cross/release build v{version} aarch64");
@@ -120,4 +116,22 @@ fn a_release_neither_builds_nor_packs_with_thin_lto() {
     run_with_memory(&system, 16000, &build).ok();
     // The script has accepted this binary, and goes on to the next.
     run_with_memory(&system, 16000, &pack).fails_with("skep-armv7 is missing");
+}
+
+#[test]
+fn only_a_release_fails_above_the_size_budget() {
+    let budget = skep_tests::size_budget();
+    let release = format!("cross/release build v{} aarch64", env!("CARGO_PKG_VERSION"));
+    let build = |bytes: u64, line: &str| {
+        let system = system_with_cores("size", 2);
+        let compiler = format!(
+            "out=$CARGO_TARGET_DIR/aarch64-unknown-linux-musl/$4; mkdir -p $out
+            printf %{bytes}s '' >$out/skep; chmod +x $out/skep"
+        );
+        system.add("cargo-zigbuild", &compiler);
+        run_with_memory(&system, 16000, line)
+    };
+    build(budget, &release).ok();
+    build(budget + 1, &release).fails_with("the budget is");
+    build(budget + 1, "cross/build aarch64").ok();
 }

@@ -166,3 +166,13 @@ pub fn count_modified_since(dir: &Path, since: SystemTime) -> usize {
     };
     entries.flatten().map(count).sum()
 }
+
+/// Returns the most bytes that the released binary for aarch64 may have.
+///
+/// # Panics
+/// If `cross/size-budget.txt` has no number.
+pub fn size_budget() -> u64 {
+    let text = std::fs::read_to_string(root().join("cross/size-budget.txt"));
+    let text = text.expect("the size budget can be read");
+    text.trim().parse().expect("the size budget is a number")
+}
