@@ -106,7 +106,7 @@ impl Services {
         let services = routes.services.iter().map(|service| &**service);
         let ports = services
             .clone()
-            .flat_map(|service| service_ports(service, ingress));
+            .flat_map(|service| service_ports(service, ingress, own));
         let unpublished = services.clone().filter(|service| service.ports.is_empty());
         let unpublished = unpublished.map(|service| service.name.clone()).collect();
         let mut state = Self {
@@ -197,10 +197,14 @@ fn remote_container(container: &NamedContainer) -> RemoteContainer {
     }
 }
 
-fn service_ports(service: &ServiceRoute, ingress: Option<&NetworkId>) -> Vec<ServicePort> {
+fn service_ports(
+    service: &ServiceRoute,
+    ingress: Option<&NetworkId>,
+    own: &BTreeSet<IpAddr>,
+) -> Vec<ServicePort> {
     let ports = service.ports.iter();
     ports
-        .flat_map(|port| expand_port(service, port, ingress))
+        .flat_map(|port| expand_port(service, port, ingress, own))
         .collect()
 }
 
@@ -209,6 +213,7 @@ fn expand_port(
     service: &ServiceRoute,
     port: &PortConfig,
     ingress: Option<&NetworkId>,
+    own: &BTreeSet<IpAddr>,
 ) -> Vec<ServicePort> {
     let protocol = match port.protocol.as_str() {
         "" => Some(Protocol::Tcp),
@@ -242,8 +247,11 @@ fn expand_port(
     };
     let to_family = |host: IpAddr| {
         let (mut targets, mut local_targets) = backends(host.is_ipv4());
-        if host.is_ipv6() && targets.is_empty() && local_targets.is_empty() {
-            // There are no IPv6 backends, so IPv6 clients are proxied to the IPv4 ones.
+        let has_own = local_targets
+            .iter()
+            .any(|(address, _)| own.contains(address));
+        if host.is_ipv6() && targets.is_empty() && !has_own {
+            // This node reaches no backend over IPv6, so it proxies IPv6 clients to the IPv4 ones.
             (targets, local_targets) = backends(true);
         }
         ServicePort {
@@ -399,5 +407,34 @@ mod tests {
             (port.published.targets.len(), port.local_targets.len()),
             (0, 2)
         );
+    }
+
+    #[test]
+    fn ipv6_clients_get_a_backend_that_this_node_reaches() {
+        let [over_ingress, over_ipv6]: [IpAddr; 2] =
+            ["10.0.0.2", "fd00::2"].map(|text| text.parse().unwrap());
+        let mut service = route();
+        service.backends.truncate(1);
+        let mut address = service.backends[0].addresses[0].clone();
+        address.network = "dual-stack".into();
+        address.ip = over_ipv6;
+        service.backends[0].addresses.push(address);
+        let routes = Routes {
+            services: vec![service.into()],
+            ..Routes::default()
+        };
+        for (own, expected) in [
+            (BTreeSet::from([over_ingress, over_ipv6]), over_ipv6),
+            (BTreeSet::new(), over_ingress),
+        ] {
+            let services = Services::from_routes(&routes, Some(&"front".into()), &own);
+            let port = services
+                .ports
+                .iter()
+                .find(|port| port.published.host == ANY_V6);
+            let port = port.unwrap();
+            let targets = [&port.published.targets[..], &port.local_targets].concat();
+            assert_eq!(targets, [(expected, 80)], "the node has {own:?}");
+        }
     }
 }
