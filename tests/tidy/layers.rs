@@ -288,6 +288,7 @@ pub(crate) const DAEMON: &[Row] = &[
         "it only sends messages to the engine loop",
     ),
     ("heap", &[], "it only looks after the allocator"),
+    ("readahead", &[], "it only looks after the program's pages"),
     ("history", &[], "it stores the entries that it is given"),
     (
         "host",
@@ -511,6 +512,7 @@ pub(crate) const DAEMON: &[Row] = &[
             "nightly",
             "os",
             "provision",
+            "readahead",
             "secrets",
             "site",
             "storage_monitor",

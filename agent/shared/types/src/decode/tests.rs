@@ -3,15 +3,13 @@
 use super::*;
 use serde::Deserialize;
 use serde_json::json;
+use skep_control::model::NodeId;
 use std::collections::BTreeMap;
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 enum Colour {
     Red,
 }
-
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-struct Name(String);
 
 #[derive(Debug, PartialEq, Deserialize)]
 enum Shape {
@@ -44,13 +42,13 @@ struct Everything {
     ratio: f64,
     letter: Option<char>,
     text: String,
-    name: Option<Name>,
+    name: Option<NodeId>,
     list: Vec<u8>,
     pair: (u8, u8),
     shape: Option<Shape>,
     by_number: BTreeMap<i8, u8>,
     by_colour: BTreeMap<Colour, u8>,
-    by_name: BTreeMap<Name, Vec<u8>>,
+    by_name: BTreeMap<NodeId, Vec<u8>>,
     untagged: Option<Untagged>,
     flattened: Option<Flattened>,
     anything: Value,
