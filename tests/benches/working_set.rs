@@ -13,8 +13,9 @@ use std::time::Duration;
 const LIMITS: [u64; 15] = [4, 5, 6, 7, 8, 9, 10, 11, 12, 14, 16, 20, 24, 32, 64];
 /// A limit suffices if the manager has no refault for this long.
 const WINDOW: Duration = Duration::from_secs(10);
-/// Windows for each limit. Lowering a limit also evicts pages in use, which come back once.
-const WINDOWS_MAX: usize = 3;
+/// Windows for each limit. Lowering a limit also evicts pages in use, which come back once. The
+/// agent uses some of those only once a minute.
+const WINDOWS_MAX: usize = 9;
 const CGROUPS: &str = "/sys/fs/cgroup";
 
 pub(crate) fn measure(report: &mut Report) {

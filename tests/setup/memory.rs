@@ -82,9 +82,9 @@ fn run_with_memory(system: &System, mib: u32, line: &str) -> CmdOutput {
 fn an_optimised_build_takes_the_jobs_that_fit_and_no_lto() {
     for (mib, cores, choice) in [
         (24000, 2, "off 2"),
-        (12000, 64, "off 8"),
-        (3000, 4, "off 2"),
-        (3000, 1, "off 1"),
+        (12000, 64, "off 7"),
+        (3300, 4, "off 2"),
+        (3300, 1, "off 1"),
     ] {
         let system = system_with_cores("choice", cores);
         run_with_memory(&system, mib, "cross/build aarch64").ok();
@@ -97,7 +97,7 @@ fn an_optimised_build_takes_the_jobs_that_fit_and_no_lto() {
 fn only_an_optimised_build_is_refused_for_its_memory_and_before_it_compiles() {
     let system = system_with_cores("refusal", 4);
     let output = run_with_memory(&system, 1000, "cross/build aarch64");
-    output.fails_with("2000 MiB are missing");
+    output.fails_with("2300 MiB are missing");
     assert!(!output.err.contains("building"), "{output}");
     for flag in ["--quick", "--check", "--prepare"] {
         run_with_memory(&system, 1000, &format!("cross/build {flag} aarch64")).ok();
