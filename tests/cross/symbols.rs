@@ -23,7 +23,7 @@ fn gdb_names_each_caller_and_its_line_in_a_core_dump() {
     let dir = node.dir().join("dump");
     std::fs::create_dir(&dir).unwrap();
     // qemu writes the dump of its guest into the working directory.
-    let script = r#"ulimit -c unlimited; exec qemu-aarch64-static "$0" -H "$1" events --since 0"#;
+    let script = r#"ulimit -c unlimited; exec qemu-aarch64-static "$0" -H "$1" events --since 1"#;
     let mut command = Command::new("sh");
     command.args(["-c", script]).arg(&binary).arg(node.host());
     let mut client = Background::start(command.current_dir(&dir));
@@ -40,8 +40,8 @@ fn gdb_names_each_caller_and_its_line_in_a_core_dump() {
     gdb.args(["-c", script]).arg(&binary).current_dir(&dir);
     let backtrace = run_with_timeout(GDB_TIMEOUT, &mut gdb);
     for (function, file) in [
-        ("skep_cli::commands::", "agent/client/cli/src/commands/"),
-        ("skep::role::run", "agent/src/role.rs:"),
+        (" events ()", "agent/client/cli/src/commands/"),
+        (" run ()", "agent/src/role.rs:"),
     ] {
         let is_frame = |line: &str| line.contains(function) && line.contains(file);
         assert!(backtrace.ok().lines().any(is_frame), "{backtrace}");
