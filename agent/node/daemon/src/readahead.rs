@@ -1,11 +1,12 @@
 //! Limits the kernel's readahead for the agent's program when memory is short.
 //!
 //! For each page of code that is not in memory, the kernel reads a hundred kilobytes or more. When
-//! memory is short, those pages displace the few that the agent uses, and it reads the card without
-//! end. The kernel stops that by itself for other files, but recent versions make an exception for
+//! memory is short, those pages evict the agent's working set, and the agent thrashes.
+//! The kernel stops that by itself for other files, but recent versions make an exception for
 //! code, and also ignore `MADV_RANDOM` there. They never read code beyond the end of its mapping,
 //! so the agent splits that into many small ones.
 
+use skep_base::machine;
 use skep_base::reactor::Timer;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ const FAULTING_CHECKS_MIN: u32 = 3;
 /// The size of each small mapping. The kernel needs 300 kB for them all.
 const MAPPING_BYTES: usize = 16 << 10;
 
-/// Tells thrashing from the number of major faults.
+/// Detects thrashing from the process's count of major faults.
 #[derive(Default)]
 struct FaultHistory {
     major_faults: u64,
@@ -68,9 +69,7 @@ fn split_program() {
     }
     let start = &raw const __executable_start;
     let length = (&raw const _etext).addr() - start.addr();
-    // SAFETY: the call has no precondition.
-    let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
-    let bytes = MAPPING_BYTES.max(usize::try_from(page_bytes).unwrap_or_default());
+    let bytes = MAPPING_BYTES.max(machine::page_bytes() as usize);
     // The first piece keeps its flags, because a core dump takes the build ID from there.
     for offset in (bytes..length.saturating_sub(bytes)).step_by(2 * bytes) {
         let piece = start.wrapping_add(offset).cast_mut();

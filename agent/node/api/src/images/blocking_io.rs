@@ -25,8 +25,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// A blocking reader over a request body. From the first read on, the connection's thread collects
 /// the body's frames, which are small, into chunks.
 pub(crate) struct BodyReader {
-    /// The body and the chunks' sender, until the first read. A request that is refused before that
-    /// does not ask its client for the body.
+    /// The body and the chunks' sender, until the first read. If a handler fails before that,
+    /// hyper sends no `100 Continue`, and a client that waits for it uploads nothing.
     unread: Option<Collector>,
     collecting: Option<Task<()>>,
     chunks: Receiver<io::Result<Vec<u8>>>,

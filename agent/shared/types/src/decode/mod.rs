@@ -2,8 +2,8 @@
 //!
 //! The compiler generates each type's decoder again for each deserializer, and for each kind of
 //! value that the deserializer may pass to it. The one in [`deserializer`] passes only the kind
-//! that a type asks for, and builds the path while an error returns. `serde_path_to_error` generates
-//! three times as much code for the same result.
+//! that a type asks for, and adds each field to the path as an error propagates.
+//! `serde_path_to_error` generates twice as much code for the same result.
 
 mod deserializer;
 #[cfg(test)]
