@@ -178,7 +178,11 @@ impl Outages {
         let all = self.current.iter().map(|(node, outage)| {
             let stalls = self.stalls.get(node);
             let longest = stalls.and_then(|stalls| stalls.longest_ms(outage.down_at));
-            (node, outage.deadline(longest, last_seen(node), is_single))
+            // The other nodes' reports are missing if one of them is silent too, or if this node's
+            // own link has brought nothing since the first failed probe.
+            let is_link_up = self.received_at > Some(outage.started_at);
+            let has_reports = is_single && is_link_up;
+            (node, outage.deadline(longest, last_seen(node), has_reports))
         });
         let future = all.filter(|(_, until)| *until > now);
         future.map(|(node, until)| (node.clone(), until)).collect()
@@ -186,13 +190,13 @@ impl Outages {
 }
 
 impl Outage {
-    /// Returns when the node loses its tasks. `is_single` means that no other node is silent, so
-    /// every other node can report on it.
+    /// Returns when the node loses its tasks. `has_reports` means that every other node can
+    /// report on it to this one.
     fn deadline(
         &self,
         stall_ms: Option<u64>,
         last_seen_at: Option<Millis>,
-        is_single: bool,
+        has_reports: bool,
     ) -> Millis {
         let (min, max) = STALLING_SILENCE_MS.into_inner();
         let allowed = stall_ms.map_or(STEADY_SILENCE_MS, |longest| {
@@ -202,7 +206,7 @@ impl Outage {
             (Some(recovered_at), _) => recovered_at,
             // The first failed probe can come seconds late, as targets are random.
             // The node's own probes are regular, so the last one dates the silence.
-            (None, Some(last_seen_at)) if is_single => {
+            (None, Some(last_seen_at)) if has_reports => {
                 self.started_at.min(last_seen_at.plus(PROBE_MS))
             }
             (None, _) => self.started_at,
@@ -237,11 +241,20 @@ mod tests {
     #[test]
     fn a_late_detection_does_not_delay_the_deadline() {
         let mut outages = Outages::default();
+        outages.on_datagram(Millis(13_500));
         outages.begin(Millis(14_000), &"a".into(), 1, DETECTION_MS);
         assert_eq!(deadline(&outages, 14_000, "a", 10_000), Some(15_250));
         // The second silent node may have received the first one's last datagram.
         outages.begin(Millis(14_100), &"b".into(), 1, DETECTION_MS);
         assert_eq!(deadline(&outages, 14_100, "a", 10_000), Some(16_250));
+    }
+
+    #[test]
+    fn a_node_that_hears_nobody_counts_from_its_first_failed_probe() {
+        let mut outages = Outages::default();
+        outages.on_datagram(Millis(11_000));
+        outages.begin(Millis(14_000), &"a".into(), 1, DETECTION_MS);
+        assert_eq!(deadline(&outages, 14_000, "a", 10_000), Some(16_250));
     }
 
     #[test]
