@@ -6,28 +6,23 @@
 use rustix::event::{PollFd, PollFlags, poll};
 use skep_base::disk::io_error;
 use skep_base::error::Result;
+use skep_base::files::FileId;
 use std::fs::File;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 /// The kernel marks this file with `POLLPRI` after each mount and unmount.
 const MOUNT_TABLE: &str = "/proc/self/mounts";
 
-/// Returns the device and the inode of a directory.
-fn identity(dir: &Path) -> Option<(u64, u64)> {
-    dir.metadata().ok().map(|found| (found.dev(), found.ino()))
-}
-
 /// Starts a thread that starts the agent again once `data_dir` is another directory than it is now.
 pub(super) fn watch(data_dir: &Path) -> Result<()> {
     let path = Path::new(MOUNT_TABLE);
     let table = File::open(path).map_err(|error| io_error("open", path, &error))?;
-    let opened = identity(data_dir);
+    let opened = FileId::of(data_dir);
     let data_dir = data_dir.to_owned();
     let thread = std::thread::Builder::new().name("data-mount".to_owned());
     thread.spawn(move || {
         // A directory that cannot be read takes no writes either.
-        while identity(&data_dir).is_none_or(|found| Some(found) == opened) {
+        while FileId::of(&data_dir).is_none_or(|found| Some(found) == opened) {
             match poll(&mut [PollFd::new(&table, PollFlags::PRI)], None) {
                 Ok(_) | Err(rustix::io::Errno::INTR) => {}
                 Err(error) => return log::error!("cannot watch {MOUNT_TABLE}: {error}"),

@@ -1,7 +1,6 @@
 //! Tells the machine's own agent from one of several that run in namespaces on it.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt as _;
+use skep_base::files::FileId;
 use std::path::Path;
 
 /// What this process shares with the machine's init process.
@@ -46,10 +45,7 @@ pub(crate) fn may_change(dir: &Path) -> bool {
 
 /// Compares a file below `/proc/self` with that of another process. `None` if either is unreadable.
 fn shares(process: &str, path: &str) -> Option<bool> {
-    let id = |process: &str| {
-        let metadata = fs::metadata(format!("/proc/{process}/{path}")).ok()?;
-        Some((metadata.dev(), metadata.ino()))
-    };
+    let id = |process: &str| FileId::of(Path::new(&format!("/proc/{process}/{path}")));
     Some(id("self")? == id(process)?)
 }
 

@@ -3,28 +3,24 @@
 use super::{LOST_REMEDY, RECORD, Volume, Volumes};
 use crate::identity::Identities;
 use skep_base::error::{Error, Result};
+use skep_base::files::FileId;
 use skep_base::{damage, mirror};
 use smol::channel::{Receiver, Sender, bounded};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Mutex;
 
 /// The directory whose volumes the agent has read. A disk that is mounted later hides it.
 #[derive(Debug)]
 pub(super) struct OpenedRoot {
-    id: Option<(u64, u64)>,
+    id: Option<FileId>,
     hide: Sender<()>,
     hidden: Receiver<()>,
-}
-
-fn directory_id(dir: &Path) -> Option<(u64, u64)> {
-    dir.metadata().ok().map(|found| (found.dev(), found.ino()))
 }
 
 impl OpenedRoot {
     pub(super) fn new(root: &Path) -> Self {
         let (hide, hidden) = bounded(1);
-        let id = directory_id(root);
+        let id = FileId::of(root);
         Self { id, hide, hidden }
     }
 }
@@ -56,7 +52,7 @@ impl Volumes {
 
     /// Returns true, and has the agent start again, if the volumes' directory is another one by now.
     pub(crate) fn reopen_if_remounted(&self) -> bool {
-        let is_other = directory_id(&self.root).is_some_and(|id| Some(id) != self.opened.id);
+        let is_other = FileId::of(&self.root).is_some_and(|id| Some(id) != self.opened.id);
         if is_other {
             let _ = self.opened.hide.try_send(());
         }

@@ -31,10 +31,27 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
+/// What tells a file from every other on this machine, whichever path leads to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FileId {
+    device: u64,
+    inode: u64,
+}
+
+impl FileId {
+    /// Returns the ID of the file that `path` leads to now, or `None` if stat(2) fails.
+    pub fn of(path: &Path) -> Option<Self> {
+        let metadata = fs::metadata(path).ok()?;
+        Some(Self {
+            device: metadata.dev(),
+            inode: metadata.ino(),
+        })
+    }
+}
+
 /// Returns whether both paths lead to one existing file.
 pub fn is_same_file(one: &Path, other: &Path) -> bool {
-    let identity = |path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
-    identity(one).is_some_and(|own| Some(own) == identity(other))
+    FileId::of(one).is_some_and(|id| Some(id) == FileId::of(other))
 }
 
 /// Returns the mode, user and group that a file with this content gets on a node.
