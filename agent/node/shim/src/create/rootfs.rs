@@ -40,7 +40,11 @@ const DATA_ON_FOREIGN: &str = "The data directory is on a network share, FUSE, F
 /// Returns the cause and the remedy if the kernel refuses `dir` as an overlay's upper layer.
 pub fn unfit_filesystem(dir: &Path) -> Option<&'static str> {
     // Only the low 32 bits count, because the field is signed on some targets.
-    match i128::from(rustix::fs::statfs(dir).ok()?.f_type) & 0xffff_ffff {
+    remedy_for(i128::from(rustix::fs::statfs(dir).ok()?.f_type) & 0xffff_ffff)
+}
+
+fn remedy_for(magic: i128) -> Option<&'static str> {
+    match magic {
         OVERLAYFS_SUPER_MAGIC => Some(DATA_ON_OVERLAY),
         magic if FOREIGN_MAGICS.contains(&magic) => Some(DATA_ON_FOREIGN),
         _ => None,
@@ -241,6 +245,22 @@ pub(crate) fn unmount_namespace_files() {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_filesystem_that_cannot_be_an_upper_layer_gets_a_remedy() {
+        for (magic, expected) in [
+            (libc::EXT4_SUPER_MAGIC, None),
+            (libc::BTRFS_SUPER_MAGIC, None),
+            (libc::F2FS_SUPER_MAGIC, None),
+            (libc::TMPFS_MAGIC, None),
+            (libc::OVERLAYFS_SUPER_MAGIC, Some(DATA_ON_OVERLAY)),
+            (libc::NFS_SUPER_MAGIC, Some(DATA_ON_FOREIGN)),
+            (libc::FUSE_SUPER_MAGIC, Some(DATA_ON_FOREIGN)),
+            (libc::MSDOS_SUPER_MAGIC, Some(DATA_ON_FOREIGN)),
+        ] {
+            assert_eq!(remedy_for(i128::from(magic)), expected, "{magic:#x}");
+        }
+    }
 
     /// Needs root; mounts only in a namespace of the test's own thread.
     #[test]
