@@ -18,6 +18,9 @@ use crate::state::revise::leaves_data;
 use crate::volumes::data::{ServiceData, holder, removal_command};
 use crate::volumes::{self, VolumeRecord};
 
+const RETARGET_ADVICE: &str = "to keep the data, give that volume a new name in the file and deploy \
+    again, and skep prints the command that copies the data to it";
+
 /// Returns the warnings of an update of `current` to `new`.
 pub(super) fn check(
     context: &Context<'_>,
@@ -242,10 +245,15 @@ pub(crate) fn compare(
             ));
             continue;
         }
-        return Err(format!(
-            "{target} has its data in {data}, and would start on {next} instead: {}; to leave it \
-             behind, give the service the label {LEAVE_DATA_LABEL}={target} in deploy.labels",
+        // An import into that volume would delete what it has, and would not end this refusal.
+        let advice = if is_retargeted {
+            RETARGET_ADVICE.to_owned()
+        } else {
             advice(name, &before, after, facts)
+        };
+        return Err(format!(
+            "{target} has its data in {data}, and would start on {next} instead: {advice}; to leave it \
+             behind, give the service the label {LEAVE_DATA_LABEL}={target} in deploy.labels"
         ));
     }
     Ok(warnings)
@@ -269,8 +277,7 @@ fn check_new_device(
     if !is_edit || has_device(before) || !has_device(after) || !(facts.exists)(volume) {
         return Ok(());
     }
-    let node = (facts.hostname)(volume).map(|host| format!(" --node {}", shell_word(&host)));
-    let node = node.unwrap_or_default();
+    let node = node_flag(volume, facts);
     Err(format!(
         "volume {volume} already exists, and its new device would hide its files: to move them there, \
          remove service {} as `skep compose down` does, run `skep volume export {volume}{node} -o \
@@ -351,13 +358,18 @@ fn advice(service: &str, before: &Mount, after: &Mount, facts: &Facts<'_>) -> St
              `sudo tar -C {directory} -cS --xattrs . | {import}`"
         );
     }
-    let node = (facts.hostname)(from.name).map(|host| format!(" --node {}", shell_word(&host)));
-    let node = node.unwrap_or_default();
+    let node = node_flag(from.name, facts);
     format!(
         "to keep the data, undo that, or first stop service {service} and copy it with `skep volume \
          export {}{node} | {import}{node}`",
         from.name
     )
+}
+
+/// Returns the flag, with a space before it, that sends a command to the node of a volume's data.
+fn node_flag(volume: &str, facts: &Facts<'_>) -> String {
+    let flag = (facts.hostname)(volume).map(|host| format!(" --node {}", shell_word(&host)));
+    flag.unwrap_or_default()
 }
 
 /// Where a mount's files are.
@@ -560,7 +572,7 @@ mod tests {
         let mut mistyped = corrected.clone();
         mistyped.task_template.container_spec.mounts[0].target = "/dta".into();
         let refusal = update(&mistyped, &corrected).unwrap_err();
-        assert!(refusal.contains("| skep volume import used"), "{refusal}");
+        assert!(refusal.contains(RETARGET_ADVICE), "{refusal}");
 
         let mut chosen = corrected;
         chosen

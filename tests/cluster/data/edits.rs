@@ -72,6 +72,24 @@ fn a_renamed_service_gets_its_anonymous_volume_by_the_printed_command() {
 }
 
 #[test]
+fn a_corrected_target_gets_the_data_by_the_printed_steps() {
+    let mut shop = Shop::prepare(Place::AnonymousVolume, false);
+    shop.override_with("{services: {till: {volumes: ['sales:/dta']}}, volumes: {sales: {}}}");
+    shop.start(1);
+    shop.override_with("services: {}");
+    shop.project.place = Place::NamedVolume;
+    shop.project.directory = "sales".into();
+    shop.deploy().fails_with("give that volume a new name");
+
+    shop.project.directory = "sales2".into();
+    let refusal = shop.deploy().fails().to_owned();
+    shop.skep("compose stop").ok();
+    shop.run(&printed_command(&refusal, "volume import")).ok();
+    shop.deploy().ok();
+    shop.assert_every_sale();
+}
+
+#[test]
 fn a_renamed_directory_gets_its_files_by_the_printed_command() {
     let mut shop = Shop::open(1, Place::ProjectDirectory, false);
     shop.project.directory = "db".into();
