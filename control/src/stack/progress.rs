@@ -6,7 +6,7 @@
 use super::*;
 use crate::calendar::is_scheduled;
 use crate::liveness::Liveness;
-use crate::model::constraint::Constraint;
+use crate::model::constraint::{Constraint, Eligibility};
 use crate::model::replication::{Adoption, PointOrder};
 use crate::plan::{StepJudge, Steps, WantedSlot, wanted_slots};
 use crate::state::spec_diff::is_same_task;
@@ -17,6 +17,13 @@ use ServicePhase::*;
 /// Why a deploy that only adds hooks runs none.
 const LATE_HOOKS_WARNING: &str = "its container has started without hooks, so they do not apply \
     yet: run \"skep compose restart\"";
+
+fn platform_names<'a>(platforms: impl Iterator<Item = &'a Platform>) -> String {
+    let names: BTreeSet<String> = platforms
+        .map(|platform| format!("{}/{}", platform.os, platform.architecture))
+        .collect();
+    Vec::from_iter(names).join(" or ")
+}
 
 /// What the leader knows of the tasks.
 #[derive(Clone, Copy)]
@@ -286,6 +293,22 @@ impl<'a> Evidence<'a> {
             || volumes::holders(self.state, task).iter().any(is_down)
     }
 
+    /// Returns what to add to the reason of a blocked service, if no node can run its image.
+    fn foreign_image(self, service: &Service) -> Option<String> {
+        let placement = service.spec.task_template.placement.as_ref()?;
+        let eligibility = Eligibility::from_placement(Some(placement));
+        let can_run = |node: &Node| eligibility.supports_platform(node);
+        if self.state.nodes().any(can_run) {
+            return None;
+        }
+        let boards = self.state.nodes().map(|node| &node.description.platform);
+        Some(format!(
+            ": its image is for {}, and the boards are {}, so use an image for those",
+            platform_names(placement.platforms.iter()),
+            platform_names(boards)
+        ))
+    }
+
     /// Judges one service. `steps` are those of its stack.
     pub(super) fn assess(self, service: &Service, steps: &Steps) -> Assessment {
         let spec = &service.spec;
@@ -337,6 +360,9 @@ impl<'a> Evidence<'a> {
             .chain(unplaced.map(|reason| at(Blocked, reason)));
         for part in parts.into_iter().chain(others.map(Assessment::from)) {
             whole.add(part);
+        }
+        if whole.progress.phase == Blocked {
+            whole.progress.reason.extend(self.foreign_image(service));
         }
         // The leader and the clients soon give up on a service that is blocked.
         if whole.progress.phase == Blocked && steps.runs_before(&spec.name) {
