@@ -93,20 +93,53 @@ fn a_backup_does_not_take_a_primary_that_is_older_than_its_replica() {
     shop.skep(BACKUP).fails_with("is newer than its primary");
 }
 
-#[test]
-fn a_disk_with_data_that_fails_is_named() {
+/// Runs a script among the first board's mounts.
+fn on_first_board(shop: &Shop, script: &str) -> String {
+    let pid = shop.boards[0].agent_pid().to_string();
+    let arguments = ["-t", &pid, "-m", "sh", "-ec", script];
+    run(Command::new("nsenter").args(arguments)).ok().to_owned()
+}
+
+/// Returns a shop whose till has started again on an empty disk, which is the file `/srv/ssd`.
+fn open_on_a_second_disk() -> Shop {
     let shop = Shop::open(1, Place::BoundPath, false);
-    let board = &shop.boards[0];
-    let pid = board.agent_pid().to_string();
-    let on_board = |script: &str| {
-        let arguments = ["-t", &pid, "-m", "sh", "-ec", script];
-        run(Command::new("nsenter").args(arguments)).ok().to_owned()
-    };
-    on_board(
+    on_first_board(
+        &shop,
         "truncate -s 16M /srv/ssd; mkfs.ext4 -q -E lazy_itable_init=0,lazy_journal_init=0 /srv/ssd
          mount -o loop /srv/ssd /srv/shop; mkdir /srv/shop/data",
     );
     shop.skep("service update --force shop_till").ok();
+    shop
+}
+
+#[test]
+fn containers_restart_on_a_disk_that_returns_as_another_device() {
+    let shop = open_on_a_second_disk();
+    let idle = "--stop-signal KILL -v /srv/shop/data:/data:ro busybox sleep 1d";
+    shop.skep(&format!("run -d --name server --restart always {idle}"))
+        .ok();
+    shop.skep(&format!("run -d --name command {idle}")).ok();
+    let start_of_command = || shop.skep("inspect -f {{.State.StartedAt}} command").out;
+    let first_start = start_of_command();
+    shop.in_till("echo before >/data/note; sync /data/note /data");
+
+    shop.boards[0].shut_down_second_disk("/srv/shop");
+    on_first_board(
+        &shop,
+        "umount -l /srv/shop; cp /srv/ssd /srv/returned; mount -o loop /srv/returned /srv/shop",
+    );
+    skep_tests::until("the till writes again", || {
+        shop.try_in_till("echo after >>/data/note")
+    });
+    shop.wait_for_text("exec server cat /data/note", "before\nafter");
+    assert_eq!(start_of_command(), first_start);
+}
+
+#[test]
+fn a_disk_with_data_that_fails_is_named() {
+    let shop = open_on_a_second_disk();
+    let board = &shop.boards[0];
+    let on_board = |script: &str| on_first_board(&shop, script);
     // The agent's first look may read the directory.
     std::thread::sleep(DISK_INTERVAL);
     on_board("sync -f /srv/shop");

@@ -4,7 +4,7 @@
 //! it, and a later mount would hide its data.
 
 use crate::files::resolve_symlinks;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
@@ -48,6 +48,57 @@ impl Mounts {
     }
 }
 
+/// The mounts of one process, from its file `mountinfo`.
+pub struct MountInfo {
+    /// The mounts at each mount point. The last one hides the others.
+    stacks: BTreeMap<PathBuf, Vec<Mount>>,
+}
+
+struct Mount {
+    /// The major and the minor number of the file system.
+    device: Vec<u8>,
+    is_autofs: bool,
+}
+
+impl MountInfo {
+    /// Reads the mounts of a process in `/proc`. One that has ended has none.
+    pub fn of_process(name: &str) -> Self {
+        Self::parse(&std::fs::read(format!("/proc/{name}/mountinfo")).unwrap_or_default())
+    }
+
+    fn parse(table: &[u8]) -> Self {
+        let mut stacks: BTreeMap<PathBuf, Vec<Mount>> = BTreeMap::new();
+        for line in table.split(|byte| *byte == b'\n') {
+            let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
+            if let [_id, _parent, device, _root, point, rest @ ..] = fields.as_slice() {
+                let kind = rest.iter().skip_while(|field| **field != b"-").nth(1);
+                let point = OsString::from_vec(unescape(point)).into();
+                stacks.entry(point).or_default().push(Mount {
+                    device: device.to_vec(),
+                    is_autofs: kind.is_some_and(|kind| *kind == b"autofs"),
+                });
+            }
+        }
+        Self { stacks }
+    }
+
+    /// Returns whether `point` has only file systems that the host shows at none of its mount points.
+    pub fn is_stale(&self, point: &Path, host: &Self) -> bool {
+        let is_on_host = |own: &Mount| {
+            let mut visible = host.stacks.values().filter_map(|stack| stack.last());
+            visible.any(|mount| mount.device == own.device)
+        };
+        let stack = self.stacks.get(point);
+        stack.is_some_and(|stack| !stack.iter().any(is_on_host))
+    }
+
+    /// Returns whether `point` waits for an access, at which the automounter mounts its disk.
+    pub fn is_automount(&self, point: &Path) -> bool {
+        let visible = self.stacks.get(point).and_then(|stack| stack.last());
+        visible.is_some_and(|mount| mount.is_autofs)
+    }
+}
+
 /// Returns the second field of each line of a table in the format of fstab(5).
 fn parse_mount_points(table: &[u8]) -> Vec<PathBuf> {
     let points = table.split(|byte| *byte == b'\n').filter_map(|line| {
@@ -80,6 +131,38 @@ fn unescape(mut field: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_mount_is_stale_once_the_host_shows_its_file_system_nowhere() {
+        let card = "20 1 179:2 / / rw shared:1 - ext4 /dev/mmcblk0p2 rw\n";
+        let first = "30 20 8:1 / /mnt/usb rw shared:2 - ext4 /dev/sda1 rw\n";
+        let second = "31 20 8:17 / /mnt/usb rw - ext4 /dev/sdb1 rw\n";
+        let container = MountInfo::parse(
+            b"90 80 8:1 /db /my\\040data rw - ext4 /dev/sda1 rw\n\
+              91 80 179:2 /srv /srv rw - ext4 /dev/mmcblk0p2 rw\n\
+              92 91 0:50 / /srv rw - fuse.rclone cloud: rw\n",
+        );
+        for (disks, is_stale) in [
+            (&[first][..], false),
+            (&[], true),
+            (&[second], true),
+            (&[first, second], true),
+        ] {
+            let host = MountInfo::parse(format!("{card}{}", disks.concat()).as_bytes());
+            let check = |point: &str| container.is_stale(Path::new(point), &host);
+            assert_eq!(check("/my data"), is_stale, "{disks:?}");
+            assert!(!check("/srv") && !check("/unmounted"), "{disks:?}");
+        }
+    }
+
+    #[test]
+    fn an_automount_is_one_only_while_no_disk_covers_it() {
+        let trigger = "30 20 0:40 / /mnt/usb rw shared:2 - autofs systemd-1 rw\n";
+        let disk = "31 30 8:1 / /mnt/usb rw - ext4 /dev/sda1 rw\n";
+        let point = Path::new("/mnt/usb");
+        assert!(MountInfo::parse(trigger.as_bytes()).is_automount(point));
+        assert!(!MountInfo::parse(format!("{trigger}{disk}").as_bytes()).is_automount(point));
+    }
 
     #[test]
     fn a_path_below_a_listed_disk_is_missing_until_that_is_mounted() {

@@ -7,7 +7,7 @@ use super::hung_disk::{HANG_LIMIT, WriteProbe};
 use crate::engine_handle::{EngineHandle, Message};
 use skep_base::clock::with_timeout;
 use skep_base::reactor::Timer;
-use skep_base::threads::{Task, unblock};
+use skep_base::threads::{Task, spawn, unblock};
 use skep_control::engine::AnyInput;
 use skep_control::model::data_report::DiskFault;
 use skep_executor::Executor;
@@ -73,7 +73,14 @@ pub(crate) async fn watch_data_disks(engine: EngineHandle, executor: Executor) {
     let mut disks = BTreeMap::new();
     let mut watches: BTreeMap<PathBuf, Watch> = BTreeMap::new();
     let mut reported = BTreeMap::new();
+    let mut restarts: Option<Task<()>> = None;
     loop {
+        // A container takes its grace period to stop, and the disks are watched meanwhile.
+        if restarts.as_ref().is_none_or(Task::is_finished) {
+            let executor = executor.clone();
+            let work = async move { executor.restart_on_returned_disks().await };
+            restarts = Some(spawn(work));
+        }
         let mut task = listing.take().unwrap_or_else(|| {
             let executor = executor.clone();
             unblock(move || executor.data_disks())

@@ -17,6 +17,7 @@ mod project_files;
 mod remove;
 mod restore;
 pub(crate) mod restore_staging;
+mod returned_disks;
 mod set_aside;
 mod shared_namespaces;
 mod signal;
