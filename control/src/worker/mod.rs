@@ -23,7 +23,7 @@ mod usage;
 #[doc(hidden)]
 pub use crate::deprecated::worker::*;
 pub use record::NodeRecord;
-pub use standalone_restart::{RestartDecision, decide_restart};
+pub use standalone_restart::{LocalExit, RestartDecision, decide_restart};
 
 use crate::model::*;
 use fence::Fence;

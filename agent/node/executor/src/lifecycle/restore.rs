@@ -18,7 +18,7 @@ use skep_base::disk::{self, Durability};
 use skep_base::error::{Kind, Result};
 use skep_base::mutex::lock;
 use skep_control::model::WallTime;
-use skep_control::worker::Observation;
+use skep_control::worker::{LocalExit, Observation, RestartDecision, decide_restart};
 use skep_network::LiveContainer;
 use skep_shim::{ExitRecord, Shim, cgroup};
 use std::collections::BTreeSet;
@@ -158,7 +158,11 @@ impl Executor {
                     observations.extend(exit_observation(&container, true));
                 }
                 None if auto_remove => self.remove_later(container),
-                _ => observations.extend(exit_observation(&container, true)),
+                None => {
+                    mark_due_restart(&container);
+                    observations.extend(exit_observation(&container, true));
+                }
+                Some(_) => observations.extend(exit_observation(&container, true)),
             }
         }
         observations
@@ -340,6 +344,24 @@ impl Executor {
     }
 }
 
+/// Marks a standalone container that the engine is about to start. The API answers before that start,
+/// and a prune would otherwise take the container for a stopped one, and delete its volumes.
+fn mark_due_restart(container: &Container) {
+    let mut inner = container.lock();
+    let decision = decide_restart(LocalExit {
+        policy: &inner.record.create.host.restart_policy,
+        code: inner.state.exit_code,
+        by_user: inner.state.stopped_by_user,
+        at_boot: true,
+        restarts: 0,
+        pause_ms: 0,
+        up_ms: 0,
+    });
+    if inner.state.status == Status::Exited && decision != RestartDecision::Leave {
+        inner.state.status = Status::Restarting;
+    }
+}
+
 /// Reads a container's state from its directory.
 fn read_state(dir: &Path) -> State {
     let read = disk::read_record::<State>(&state_path(dir)).unwrap_or_else(|error| {
@@ -372,6 +394,31 @@ fn read_state(dir: &Path) -> State {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_container_that_starts_at_boot_is_restarting_from_its_adoption_on() {
+        for (policy, status, stopped_by_user, expected) in [
+            ("always", Status::Exited, false, Status::Restarting),
+            ("always", Status::Exited, true, Status::Restarting),
+            ("always", Status::Created, false, Status::Created),
+            ("unless-stopped", Status::Exited, false, Status::Restarting),
+            ("unless-stopped", Status::Exited, true, Status::Exited),
+            ("on-failure", Status::Exited, false, Status::Restarting),
+            ("no", Status::Exited, false, Status::Exited),
+        ] {
+            let mut record = Record::default();
+            record.create.host.restart_policy.name = policy.into();
+            let state = State {
+                status,
+                stopped_by_user,
+                exit_code: crate::container::record::EXIT_UNOBSERVED,
+                ..State::default()
+            };
+            let container = Container::new("/nonexistent".into(), record, state);
+            mark_due_restart(&container);
+            assert_eq!(container.lock().state.status, expected, "{policy}");
+        }
+    }
 
     #[test]
     fn reads_the_state_of_new_running_and_corrupt_containers() {
