@@ -179,6 +179,30 @@ fn a_prune_frees_a_disk_that_has_no_block_left() {
 }
 
 #[test]
+fn the_files_that_a_volume_gets_from_its_image_outlast_a_power_cut() {
+    let mut node = node_with_disk();
+    node.boot();
+    node.load("busybox");
+    node.skep(&["volume", "create", "settings"]).ok();
+    run(Command::new("sync").arg("-f").arg(node.data_dir())).ok();
+    let mount = "settings:/etc";
+    node.skep(&["run", "-d", "-v", mount, "busybox", "sleep", "1d"])
+        .ok();
+    node.pull_plug();
+    node.boot();
+    let kept = node.skep(&[
+        "run",
+        "--rm",
+        "-v",
+        "settings:/kept",
+        "busybox",
+        "cat",
+        "/kept/passwd",
+    ]);
+    assert!(kept.ok().starts_with("root:"), "{kept}");
+}
+
+#[test]
 fn a_disk_below_a_volume_is_not_emptied() {
     let mut node = node_with_disk();
     node.boot();

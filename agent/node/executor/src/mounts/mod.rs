@@ -230,13 +230,15 @@ impl ContainerMounts {
             if !mount.copy_up {
                 continue;
             }
-            self.volumes.fill_if_empty(&mount.name, |path| {
+            self.volumes.fill_if_empty(&mount.name, || {
                 let view = match &view {
                     Some(view) => view,
                     None => view.insert(rootfs::open_image(layers)?),
                 };
                 let from = view.open_dir(Path::new(&mount.destination));
-                from.map_or(Ok(()), |from| crate::volumes::copy_up(&from.path(), path))
+                from.map_or(Ok(()), |from| {
+                    self.volumes.copy_from_image(&mount.name, &from.path())
+                })
             })?;
         }
         Ok(())

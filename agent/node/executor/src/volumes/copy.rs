@@ -4,7 +4,9 @@
 //! Invariant: symlinks in the volume are never followed. A running container may have the volume
 //! mounted and replace a new file with a symlink.
 
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, ResolveFlags, linkat, openat2};
+use rustix::fs::{
+    AtFlags, CWD, Mode, OFlags, RenameFlags, ResolveFlags, linkat, openat2, renameat_with,
+};
 use skep_base::disk;
 use skep_base::error::Result;
 use skep_tree::{Entry, Found, HardLinks, Inode, Kind, Order, Unsupported, WalkError, Writeback};
@@ -62,6 +64,53 @@ pub(crate) fn copy_up(image: &Path, volume: &Path) -> Result<()> {
         }
         disk::io_error("copy", &image.join(path), &error)
     })
+}
+
+/// Like [`copy_up`], and the files are on the disk when it returns. It copies them to the new
+/// directory `staging` first, because no later start would complete a copy that a power cut has torn.
+pub(super) fn copy_up_durably(image: &Path, staging: &Path, volume: &Path) -> Result<()> {
+    fs::create_dir(staging).map_err(|error| disk::io_error("mkdir", staging, &error))?;
+    copy_up(image, staging)?;
+    match move_entries(staging, volume) {
+        Ok(()) => {}
+        // A running container has written that entry meanwhile, so it stays.
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            return Err(disk::io_error("write", volume, &error));
+        }
+        // The volume may be on another file system, to which nothing can be renamed.
+        Err(_) => {
+            remove_partial_copy(image, volume);
+            return copy_up_in_place(image, volume);
+        }
+    }
+    // The staging directory is empty now, so this copies only its owner, mode and attributes.
+    copy_up(staging, volume)?;
+    let finish = || {
+        let top = File::open(volume)?;
+        top.set_modified(image.metadata()?.modified()?)?;
+        top.sync_all()
+    };
+    finish().map_err(|error| disk::io_error("sync", volume, &error))
+}
+
+/// Like [`copy_up_durably`], for a volume that mounts other storage.
+pub(super) fn copy_up_in_place(image: &Path, volume: &Path) -> Result<()> {
+    copy_up(image, volume)?;
+    sync_file_system(volume).map_err(|error| disk::io_error("sync", volume, &error))
+}
+
+fn sync_file_system(dir: &Path) -> io::Result<()> {
+    Ok(rustix::fs::syncfs(File::open(dir)?)?)
+}
+
+fn move_entries(staging: &Path, volume: &Path) -> io::Result<()> {
+    sync_file_system(staging)?;
+    let entries = fs::read_dir(staging)?.collect::<io::Result<Vec<_>>>()?;
+    for entry in entries {
+        let to = volume.join(entry.file_name());
+        renameat_with(CWD, entry.path(), CWD, to, RenameFlags::NOREPLACE)?;
+    }
+    Ok(())
 }
 
 /// Removes a partial copy, such as one left by a full disk. At the next start it would count as the

@@ -371,18 +371,33 @@ impl Volumes {
         })
     }
 
-    /// Calls `fill` with a volume's directory if it is empty. Concurrent callers wait, so that no
+    /// Calls `fill` if a volume is empty. Concurrent callers wait, so that no
     /// container starts with a partial copy.
     pub(crate) fn fill_if_empty(
         &self,
         name: &str,
-        fill: impl FnOnce(&Path) -> Result<()>,
+        fill: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
         let path = self.path(name);
         let volume_lock = self.volume_lock(name);
         let _guard = lock(&volume_lock);
         let is_empty = std::fs::read_dir(&path).is_ok_and(|mut all| all.next().is_none());
-        if is_empty { fill(&path) } else { Ok(()) }
+        if is_empty { fill() } else { Ok(()) }
+    }
+
+    /// Copies the files of `image`, a directory in a mounted view of an image, into an empty volume.
+    pub(crate) fn copy_from_image(&self, name: &str, image: &Path) -> Result<()> {
+        let volume = self.path(name);
+        // Most images have no files there, and their containers need not wait for the disk.
+        if crate::disks::is_empty(image) {
+            return copy_up(image, &volume);
+        }
+        if self.get(name).is_ok_and(|found| !found.options.is_empty()) {
+            return copy::copy_up_in_place(image, &volume);
+        }
+        let scratch = self.scratch();
+        let scratch = scratch.map_err(|error| disk::io_error("write", &self.root, &error))?;
+        copy::copy_up_durably(image, &scratch.path("copy"), &volume)
     }
 
     /// Unmounts a volume that has driver options, unless `is_used` returns true. `is_used` runs
