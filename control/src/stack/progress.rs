@@ -13,6 +13,7 @@ use crate::state::spec_diff::is_same_task;
 use crate::view::View;
 use crate::volumes;
 use ServicePhase::*;
+use std::path::Path;
 
 /// Why a deploy that only adds hooks runs none.
 const LATE_HOOKS_WARNING: &str = "its container has started without hooks, so they do not apply \
@@ -74,6 +75,33 @@ pub(super) struct Survey {
     pub(super) pause_ms: u64,
 }
 
+/// Returns a warning for each failed disk on which a task of the service has data.
+fn failed_disks(view: View<'_>, service: &Service) -> BTreeSet<String> {
+    let mounts = &service.spec.task_template.container_spec.mounts;
+    let has_data_on = |point: &str| {
+        let mut with_data = mounts.iter().filter(|mount| holds_data(mount));
+        with_data.any(|mount| match mount.kind.as_str() {
+            "volume" => point.ends_with("/volumes"),
+            _ => Path::new(&mount.source).starts_with(point),
+        })
+    };
+    let mut warnings = BTreeSet::new();
+    let tasks = view.state.assignments_of(&service.id);
+    let holders = tasks.filter(|task| task.is_live());
+    for node in holders.filter_map(|task| view.state.node(task.node.as_ref()?)) {
+        let storage = view.storage.and_then(|all| all.get(&node.id));
+        let reports = storage.iter().flat_map(|storage| &storage.data);
+        let points = reports.flat_map(|report| report.failed_disks.keys());
+        for point in points.filter(|point| has_data_on(point)) {
+            warnings.insert(format!(
+                "the disk with its data at {point} on {} does not work: see `skep status`",
+                node.display_name()
+            ));
+        }
+    }
+    warnings
+}
+
 /// Returns the progress of each service of a stack. Only the leader knows the tasks.
 pub fn progress(view: View<'_>, stack: &str) -> BTreeMap<String, ServiceProgress> {
     let evidence = Evidence::of(view);
@@ -86,6 +114,7 @@ pub fn progress(view: View<'_>, stack: &str) -> BTreeMap<String, ServiceProgress
             None => evidence.assess(service, &steps).progress,
         };
         progress.warnings = evidence.warnings(service);
+        progress.warnings.extend(failed_disks(view, service));
         progress
             .warnings
             .extend(evidence.set_aside_since(service, history.rollout.since));

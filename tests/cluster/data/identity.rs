@@ -119,6 +119,9 @@ fn containers_restart_on_a_disk_that_returns_as_another_device() {
     shop.skep(&format!("run -d --name server --restart always {idle}"))
         .ok();
     shop.skep(&format!("run -d --name command {idle}")).ok();
+    let above = "--stop-signal KILL -v /srv:/all:ro busybox sleep 1d";
+    shop.skep(&format!("run -d --name above --restart always {above}"))
+        .ok();
     let start_of_command = || shop.skep("inspect -f {{.State.StartedAt}} command").out;
     let first_start = start_of_command();
     shop.in_till("echo before >/data/note; sync /data/note /data");
@@ -132,7 +135,31 @@ fn containers_restart_on_a_disk_that_returns_as_another_device() {
         shop.try_in_till("echo after >>/data/note")
     });
     shop.wait_for_text("exec server cat /data/note", "before\nafter");
+    shop.wait_for_text("exec above cat /all/shop/data/note", "before\nafter");
     assert_eq!(start_of_command(), first_start);
+}
+
+#[test]
+fn a_container_that_mounts_on_its_shared_bind_does_not_wait_for_that_mount() {
+    let shop = Shop::open(1, Place::NamedVolume, false);
+    on_first_board(&shop, "mount --make-rshared /srv; mkdir /srv/merged");
+    let mount = "--privileged -v /srv/merged:/merged:shared busybox sh -c \
+                 'mount -t tmpfs none /merged; exec sleep 1d'";
+    shop.skep(&format!("run -d --name server --stop-signal KILL {mount}"))
+        .ok();
+    let wait_for_mount = || {
+        skep_tests::until("the board has the container's mount", || {
+            let is_mounted = on_first_board(&shop, "grep -c ' /srv/merged ' /proc/mounts || true");
+            (is_mounted != "0").then_some(())
+        });
+    };
+    wait_for_mount();
+    // This start finds the first run's mount, which the next boot lacks.
+    shop.skep("restart server").ok();
+    shop.skep("stop server").ok();
+    on_first_board(&shop, "while umount -l /srv/merged; do :; done");
+    shop.skep("start server").ok();
+    wait_for_mount();
 }
 
 #[test]
@@ -150,6 +177,8 @@ fn a_disk_with_data_that_fails_is_named() {
 
     board.shut_down_second_disk("/srv/shop");
     shop.wait_for_text("status", "the disk at /srv/shop answers with I/O errors");
+    let deployed = text(&shop.deploy());
+    assert!(deployed.contains("data at /srv/shop on"), "{deployed}");
     let backup = shop.skep(skep_tests::shop::BACKUP);
     backup.fails_with("its disk is out of order");
     on_board("umount -l /srv/shop");

@@ -34,6 +34,11 @@ impl Mounts {
         point == Path::new("/") || self.mounted.contains(point)
     }
 
+    /// Returns whether `/etc/fstab` has this mount point.
+    pub fn is_listed(&self, point: &Path) -> bool {
+        self.fstab.iter().any(|listed| listed == point)
+    }
+
     /// Returns the mount point that a [`resolve_symlinks`] path is on now, unless that is `/`.
     pub fn mount_point_of<'a>(&self, path: &'a Path) -> Option<&'a Path> {
         let point = path.ancestors().find(|point| self.is_mounted(point))?;
@@ -82,14 +87,19 @@ impl MountInfo {
         Self { stacks }
     }
 
-    /// Returns whether `point` has only file systems that the host shows at none of its mount points.
-    pub fn is_stale(&self, point: &Path, host: &Self) -> bool {
+    /// Returns the mount points that have only file systems which the host shows nowhere.
+    pub fn stale_points(&self, host: &Self) -> Vec<&Path> {
         let is_on_host = |own: &Mount| {
             let mut visible = host.stacks.values().filter_map(|stack| stack.last());
             visible.any(|mount| mount.device == own.device)
         };
-        let stack = self.stacks.get(point);
-        stack.is_some_and(|stack| !stack.iter().any(is_on_host))
+        let stacks = self.stacks.iter();
+        let stale = stacks.filter(|(_, stack)| !stack.iter().any(is_on_host));
+        stale.map(|(point, _)| point.as_path()).collect()
+    }
+
+    pub fn has_point(&self, point: &Path) -> bool {
+        self.stacks.contains_key(point)
     }
 
     /// Returns whether `point` waits for an access, at which the automounter mounts its disk.
@@ -149,9 +159,8 @@ mod tests {
             (&[first, second], true),
         ] {
             let host = MountInfo::parse(format!("{card}{}", disks.concat()).as_bytes());
-            let check = |point: &str| container.is_stale(Path::new(point), &host);
-            assert_eq!(check("/my data"), is_stale, "{disks:?}");
-            assert!(!check("/srv") && !check("/unmounted"), "{disks:?}");
+            let expected = Vec::from_iter(is_stale.then_some(Path::new("/my data")));
+            assert_eq!(container.stale_points(&host), expected, "{disks:?}");
         }
     }
 

@@ -6,6 +6,7 @@
 use super::Executor;
 use crate::container::Container;
 use crate::container::record::{MountRecord, Record, Status};
+use crate::disks::is_volatile;
 use skep_base::files::resolve_symlinks;
 use skep_base::mount_check::{MountInfo, Mounts};
 use skep_oci::task::ONE_OFF_CONTAINER_LABEL;
@@ -50,33 +51,44 @@ impl Executor {
             return None;
         }
         let pid = inner.state.pid;
-        let from_host = inner.record.mounts.iter();
-        let from_host = from_host.filter(|mount| mount.kind != "tmpfs");
-        let mounts: Vec<MountRecord> = from_host.cloned().collect();
+        let mounts = inner.record.mounts.clone();
         drop(inner);
         if mounts.is_empty() {
             return None;
         }
         let own = MountInfo::of_process(&pid.to_string());
-        // Only the second check looks at a path, which may wake a disk.
-        let returned = mounts.into_iter().find(|mount| {
-            own.is_stale(Path::new(&mount.destination), host) && self.has_disk(&mount.source, host)
-        });
-        returned.map(|mount| mount.source)
+        // Only the stale mounts get a look at a path, which may wake a disk.
+        own.stale_points(host).into_iter().find_map(|point| {
+            let above = mounts
+                .iter()
+                .filter(|mount| point.starts_with(&mount.destination));
+            let mount = above.max_by_key(|mount| mount.destination.len());
+            let mount = mount.filter(|mount| mount.kind != "tmpfs")?;
+            let below = point.strip_prefix(&mount.destination).ok()?;
+            let has_returned = if below.as_os_str().is_empty() {
+                self.has_disk(Path::new(&mount.source), host)
+            } else {
+                !mount.non_recursive && self.has_disk_below(mount, below, host)
+            };
+            has_returned.then(|| mount.source.clone())
+        })
     }
 
     /// Returns whether a start would find a disk at `source`, and not the card below its mount point.
-    fn has_disk(&self, source: &str, host: &MountInfo) -> bool {
-        let source = resolve_symlinks(Path::new(source));
+    fn has_disk(&self, source: &Path, host: &MountInfo) -> bool {
+        let source = resolve_symlinks(source);
         let mounts = Mounts::read();
-        let is_missing = self
-            .inner
-            .mounts
-            .disks()
-            .missing(&mounts, &source)
-            .is_some();
+        let missing = self.inner.mounts.disks().missing(&mounts, &source);
         let mount_point = mounts.mount_point_of(&source);
         // An automounter unmounts an idle disk, which goes on working for the container.
-        !is_missing && mount_point.is_some_and(|point| !host.is_automount(point))
+        missing.is_none() && mount_point.is_some_and(|point| !host.is_automount(point))
+    }
+
+    /// Returns whether the host has a disk at this path below a mount's source.
+    fn has_disk_below(&self, mount: &MountRecord, below: &Path, host: &MountInfo) -> bool {
+        let point = Path::new(&mount.source).join(below);
+        // A monitor binds the whole root, in which logins and other containers come and go.
+        let is_passing = is_volatile(&point) || point.starts_with(self.inner.paths.data_dir());
+        !is_passing && host.has_point(&point) && !host.is_automount(&point)
     }
 }

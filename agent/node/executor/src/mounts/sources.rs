@@ -7,9 +7,12 @@ use crate::container::record::{MountRecord, Record};
 use crate::disks::Disks;
 use crate::paths::Paths;
 use crate::project::project_of;
-use skep_base::error::Result;
+use skep_base::error::{Error, Result};
+use skep_base::files::resolve_symlinks;
+use skep_base::mount_check::Mounts;
 use skep_base::mutex::lock;
 use skep_base::{disk, mirror};
+use skep_control::format::shell_word;
 use skep_oci::BindMount;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -19,6 +22,30 @@ use std::sync::{Arc, Mutex};
 const CREATED_FILE: &str = "node/created-directories";
 /// Maximum number of those. The oldest are forgotten.
 const CREATED_MAX: usize = 1_024;
+
+/// Returns whether the container can mount a FUSE file system on the host, at the source of this bind.
+fn may_mount_on_source(record: &Record, bind: &MountRecord) -> bool {
+    let host = &record.create.host;
+    let mut devices = host.devices.iter();
+    let has_fuse = host.privileged || devices.any(|device| device.path_on_host == "/dev/fuse");
+    let is_listed = || Mounts::read().is_listed(&resolve_symlinks(Path::new(&bind.source)));
+    has_fuse && matches!(bind.propagation.as_str(), "shared" | "rshared") && !is_listed()
+}
+
+/// Fails if `source` is on a FUSE file system whose server has ended.
+fn check_connected(source: &Path) -> Result<()> {
+    let is_cut_off = |path: &&Path| {
+        path.metadata()
+            .is_err_and(|error| error.kind() == std::io::ErrorKind::NotConnected)
+    };
+    match source.ancestors().filter(is_cut_off).last() {
+        Some(point) => Err(Error::invalid(format!(
+            "the program behind the mount at {point} has ended: run `sudo umount -l {point}` on its board",
+            point = shell_word(&point.to_string_lossy())
+        ))),
+        None => Ok(()),
+    }
+}
 
 /// The host side of bind mounts.
 pub(super) struct BindSources {
@@ -102,11 +129,14 @@ impl BindSources {
         let binds = binds
             .map(|mount| Ok((mount, self.bind_source(record, mount)?)))
             .collect::<Result<Vec<_>>>()?;
-        self.disks.check(
-            binds.iter().map(|(_, source)| source.clone()).collect(),
-            is_new,
-        )?;
+        let on_disks = binds.iter().map(|(mount, source)| match source.parent() {
+            // Such a container cannot wait for the mount that it is to make.
+            Some(parent) if may_mount_on_source(record, mount) => parent.to_owned(),
+            _ => source.clone(),
+        });
+        self.disks.check(on_disks.collect(), is_new)?;
         for (mount, source) in binds.into_iter().filter(|(_, source)| !source.exists()) {
+            check_connected(&source)?;
             if must_exist(&record.create, &mount.destination) {
                 return Err(missing_source(&source));
             }
