@@ -165,6 +165,7 @@ pub(crate) fn compare(
     let name = &new.name;
     let mut warnings = Vec::new();
     for before in data_mounts(old, new, facts) {
+        warnings.extend(covered_directories(&before, old, new));
         let target = &before.target;
         let after = mount_at(new, target);
         let is_still_mounted = mounts(new)
@@ -257,6 +258,26 @@ pub(crate) fn compare(
         ));
     }
     Ok(warnings)
+}
+
+/// Returns a warning for each new mount with data of its own that lies inside the data of `outer`.
+fn covered_directories(outer: &Mount, old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
+    let inside = format!("{}/", trimmed(&outer.target));
+    let is_covering = |mount: &&Mount| {
+        holds_data(mount)
+            && trimmed(&mount.target).starts_with(&inside)
+            && mount_at(old, &mount.target).is_none()
+    };
+    let warn = |mount: &Mount| {
+        format!(
+            "WARNING: the new mount at {} of service {} hides any files that {} has there: to get them \
+             back, deploy without that mount",
+            mount.target,
+            new.name,
+            describe(outer)
+        )
+    };
+    mounts(new).iter().filter(is_covering).map(warn).collect()
 }
 
 /// Refuses a stack's update that adds the driver option `device` to an existing volume. The node
@@ -563,6 +584,21 @@ mod tests {
             let warnings = outcome.as_ref().ok().map(Vec::len);
             assert_eq!(warnings, expected, "{old:?} to {new:?}: {outcome:?}");
             assert_eq!(update(&service(old), &service(old)), Ok(Vec::new()));
+        }
+    }
+
+    #[test]
+    fn a_new_mount_inside_the_data_gets_a_warning() {
+        for outer in ["used", "/srv/shop"] {
+            for (target, count) in [("/data/db", 1), ("/database", 0)] {
+                let old = service(outer);
+                let mut inner = mounts(&service("db"))[0].clone();
+                inner.target = target.into();
+                let mut new = old.clone();
+                new.task_template.container_spec.mounts.push(inner);
+                assert_eq!(update(&old, &new).unwrap().len(), count, "{outer} {target}");
+                assert_eq!(update(&new, &new).unwrap().len(), 0, "{outer} {target}");
+            }
         }
     }
 
