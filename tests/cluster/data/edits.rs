@@ -72,6 +72,24 @@ fn a_renamed_service_gets_its_anonymous_volume_by_the_printed_command() {
 }
 
 #[test]
+fn an_import_by_the_name_in_the_compose_file_names_the_projects_volume() {
+    let shop = Shop::open(1, Place::NamedVolume, false);
+    let import = |name: &str| {
+        let imported = shop.run(&format!(
+            "tar -c compose.yaml | skep volume import {name} -"
+        ));
+        imported.ok();
+        imported.err
+    };
+    let warned = import(&shop.project.directory);
+    assert!(
+        warned.contains(&format!("import into {}", shop.volume())),
+        "{warned}"
+    );
+    assert!(!import("other").contains("WARNING"));
+}
+
+#[test]
 fn a_corrected_target_gets_the_data_by_the_printed_steps() {
     let mut shop = Shop::prepare(Place::AnonymousVolume, false);
     shop.override_with("{services: {till: {volumes: ['sales:/dta']}}, volumes: {sales: {}}}");

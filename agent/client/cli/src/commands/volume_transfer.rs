@@ -8,6 +8,7 @@ use skep_console::units::human_size;
 use skep_console::{files, sys, term};
 use skep_data::source::is_backup;
 use skep_data::transfer::{self, ExportOptions, Imported};
+use std::collections::BTreeSet;
 use std::fs::File;
 
 pub(super) const COMMANDS: &[Command] = &[
@@ -75,6 +76,7 @@ fn import(inv: &Invocation) -> CliResult {
         force: flags.bool("force"),
         moved: flags.str("move"),
     };
+    let meant = volumes_ending_in(inv, name);
     let holder = if flags.changed("passphrase-file") || is_backup(source) {
         if flags.changed("move") {
             return Err(Exit::failure("--move takes a tar archive, and no backup"));
@@ -104,7 +106,24 @@ fn import(inv: &Invocation) -> CliResult {
     for warning in &holder.warnings {
         exit::warn(&format!("WARNING: {warning}"));
     }
+    for volume in meant {
+        exit::warn(&format!(
+            "WARNING: {name} is a new volume, which no service uses. If you meant a project's, import into {volume}"
+        ));
+    }
     Ok(())
+}
+
+/// Returns the volumes that a Compose file calls `name`, unless a volume has just that name.
+fn volumes_ending_in(inv: &Invocation, name: &str) -> BTreeSet<String> {
+    // This is only a hint, and a board outside a fleet has no such list.
+    let locations = inv.client.volume_locations().unwrap_or_default();
+    if locations.iter().any(|location| location.name == name) {
+        return BTreeSet::new();
+    }
+    let suffix = format!("_{name}");
+    let names = locations.into_iter().map(|location| location.name);
+    names.filter(|other| other.ends_with(&suffix)).collect()
 }
 
 fn open_archive(source: &str) -> CliResult<File> {
