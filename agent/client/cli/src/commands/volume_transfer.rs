@@ -2,6 +2,7 @@
 
 use crate::args::command::{Arity, Command, Invocation};
 use crate::opts;
+use skep_client::Answer as _;
 use skep_client::routes::volume_transfers::ImportVolumeOptions;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::units::human_size;
@@ -117,7 +118,11 @@ fn import(inv: &Invocation) -> CliResult {
 /// Returns the volumes that a Compose file calls `name`, unless a volume has just that name.
 fn volumes_ending_in(inv: &Invocation, name: &str) -> BTreeSet<String> {
     // This is only a hint, and a board outside a fleet has no such list.
-    let locations = inv.client.volume_locations().unwrap_or_default();
+    let locations = inv
+        .client
+        .volume_locations()
+        .if_answered()
+        .unwrap_or_default();
     if locations.iter().any(|location| location.name == name) {
         return BTreeSet::new();
     }
