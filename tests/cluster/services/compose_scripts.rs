@@ -45,3 +45,21 @@ fn an_attached_up_and_followed_logs_end_as_scripts_expect() {
     assert_eq!(owner.skep("compose ps -q").ok(), "");
     assert_eq!(logs.output().matches("migrating").count(), 1);
 }
+
+#[test]
+fn a_one_off_fails_with_the_first_of_the_steps_before_it() {
+    let owner = Owner::new(1, 0);
+    owner.cluster.load("busybox");
+    owner.write(
+        "compose.yaml",
+        "services:
+  first: {image: busybox, command: 'false'}
+  second: {image: busybox, command: 'true', depends_on: {first: {condition: service_completed_successfully}}}
+  third: {image: busybox, command: 'true', depends_on: {second: {condition: service_completed_successfully}}}",
+    );
+    for _ in 0..2 {
+        let refused = owner.skep("compose run --rm third");
+        refused.fails_with("the command has not run: service");
+        assert!(refused.err.contains("_first: "), "{refused}");
+    }
+}

@@ -30,6 +30,7 @@ use skep_control::model::{
 use skep_types::service::Service;
 use skep_types::state::TaskState;
 use skep_types::task::Task;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 #[derive(Default)]
@@ -265,12 +266,17 @@ impl OneOff<'_> {
         })
     }
 
-    /// Fails if a dependency will never start.
+    /// Fails if a dependency, or one for which that waits, will never start.
     fn is_any_dependency_starting(&self, service: &Service) -> CliResult<bool> {
         let stack = self.compose.client.inspect_stack(&self.project)?;
         let mut is_any_starting = false;
-        for other in &needed_services(&service.spec.labels) {
-            let progress = stack.services.get(other);
+        let mut needed = needed_services(&service.spec.labels);
+        let mut seen = BTreeSet::new();
+        while let Some(other) = needed.pop() {
+            if !seen.insert(other.clone()) {
+                continue;
+            }
+            let progress = stack.services.get(&other);
             let progress = progress.ok_or_else(|| not_run(&format!("service {other} is gone")))?;
             if progress.phase >= ServicePhase::Crashing {
                 return Err(not_run(&format!("service {other}: {}", progress.reason)));
@@ -279,8 +285,23 @@ impl OneOff<'_> {
                 progress.phase,
                 ServicePhase::Starting | ServicePhase::Working
             );
+            if progress.phase != ServicePhase::Converged {
+                needed.extend(self.awaited_by(&other)?);
+            }
         }
         Ok(is_any_starting)
+    }
+
+    /// Returns the dependencies of a service, if it has a task that waits without a node.
+    fn awaited_by(&self, name: &str) -> CliResult<Vec<String>> {
+        let client = self.compose.client;
+        let service = client.inspect_service(name)?;
+        let tasks = client.tasks(&Filters::of("service", &service.id))?;
+        let is_waiting = |task: &Task| task.node_id.is_empty() && !task.status.state.is_terminal();
+        if !tasks.iter().any(is_waiting) {
+            return Ok(Vec::new());
+        }
+        Ok(needed_services(&service.spec.labels))
     }
 }
 
