@@ -179,27 +179,33 @@ fn a_prune_frees_a_disk_that_has_no_block_left() {
 }
 
 #[test]
-fn the_files_that_a_volume_gets_from_its_image_outlast_a_power_cut() {
+fn the_files_that_a_volume_gets_from_its_image_or_by_cp_outlast_a_power_cut() {
     let mut node = node_with_disk();
     node.boot();
     node.load("busybox");
     node.skep(&["volume", "create", "settings"]).ok();
     run(Command::new("sync").arg("-f").arg(node.data_dir())).ok();
-    let mount = "settings:/etc";
-    node.skep(&["run", "-d", "-v", mount, "busybox", "sleep", "1d"])
+    let start = |node: &Node, name: &str| {
+        let flags = ["run", "-d", "--name", name, "-v", "settings:/etc"];
+        node.skep(&[&flags[..], &["busybox", "sleep", "1d"]].concat())
+            .ok();
+    };
+    start(&node, "first");
+    node.pull_plug();
+    node.boot();
+    start(&node, "second");
+    let kept = node.skep(&["exec", "second", "cat", "/etc/passwd"]);
+    assert!(kept.ok().starts_with("root:"), "{kept}");
+
+    let note = node.dir().join("note");
+    fs::write(&note, "precious").unwrap();
+    node.skep(&["cp", note.to_str().unwrap(), "second:/etc/note"])
         .ok();
     node.pull_plug();
     node.boot();
-    let kept = node.skep(&[
-        "run",
-        "--rm",
-        "-v",
-        "settings:/kept",
-        "busybox",
-        "cat",
-        "/kept/passwd",
-    ]);
-    assert!(kept.ok().starts_with("root:"), "{kept}");
+    start(&node, "third");
+    let kept = node.skep(&["exec", "third", "cat", "/etc/note"]);
+    assert_eq!(kept.ok(), "precious");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use crate::exit::{CliResult, Exit};
 use crate::sys;
 use crate::{draft, stdcopy};
+pub use skep_base::files::sync_tree;
 pub use skep_units::error_text;
 use std::fs::File;
 use std::io::{self, Read, Seek as _};

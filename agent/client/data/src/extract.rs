@@ -71,6 +71,8 @@ pub fn run(file: &BackupFile, names: &[String], output: &str) -> CliResult<Extra
         if let Some(images) = images.filter(|_| !is_whole) {
             fs::remove_file(images)?;
         }
+        // The owner may copy these files over the real ones, so a power cut must not empty them.
+        files::sync_tree(dir)?;
         Ok((contents, projects))
     });
     source.meter.finish();

@@ -112,7 +112,14 @@ impl ContainerFs {
             }
             let body = skep_images::decompress(body)
                 .map_err(|e| Error::invalid(format!("archive: {e}")))?;
-            extract::extract(&location, options, body)
+            extract::extract(&location, options, body)?;
+            // A power cut after the reply would otherwise leave the new files empty.
+            let flags = OFlags::RDONLY | OFlags::DIRECTORY;
+            let synced = location
+                .root
+                .open(&location.path, flags)
+                .and_then(rustix::fs::syncfs);
+            synced.map_err(|error| Error::internal(format!("write {path}: {error}")))
         };
         skep_base::threads::unblock(move || {
             let mut body = smol::io::BlockOn::new(body);

@@ -144,6 +144,11 @@ pub fn sync_dir(_: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Windows lets only an administrator flush a volume, and writes cached files within seconds.
+pub fn sync_tree(_: &Path) -> io::Result<()> {
+    Ok(())
+}
+
 pub use std::os::windows::fs::symlink_file as symlink;
 
 pub fn is_same_file(one: &Path, other: &Path) -> bool {
