@@ -163,6 +163,23 @@ fn a_container_that_mounts_on_its_shared_bind_does_not_wait_for_that_mount() {
 }
 
 #[test]
+fn a_writer_above_the_mount_point_of_a_late_disk_waits_for_it() {
+    let shop = Shop::open(1, Place::NamedVolume, false);
+    on_first_board(
+        &shop,
+        "mkdir -p /srv/pool/one; echo 'none /srv/pool/one tmpfs nofail' >/srv/fstab
+         mount --bind /srv/fstab /etc/fstab",
+    );
+    let write = "run --rm -v /srv/pool:/pool busybox touch /pool/one/photo";
+    shop.skep(write)
+        .fails_with("is not mounted at /srv/pool/one");
+    shop.skep("run --rm -v /srv/pool:/pool:ro busybox true")
+        .ok();
+    on_first_board(&shop, "mount -t tmpfs none /srv/pool/one");
+    shop.skep(write).ok();
+}
+
+#[test]
 fn a_disk_with_data_that_fails_is_named() {
     let shop = open_on_a_second_disk();
     let board = &shop.boards[0];

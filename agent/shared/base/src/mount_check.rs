@@ -13,16 +13,42 @@ use std::path::{Path, PathBuf};
 pub struct Mounts {
     mounted: BTreeSet<PathBuf>,
     fstab: Vec<PathBuf>,
+    /// Those of `fstab` that each boot mounts.
+    at_boot: Vec<PathBuf>,
 }
 
 impl Mounts {
     pub fn read() -> Self {
-        let points = |file: &str| parse_mount_points(&std::fs::read(file).unwrap_or_default());
-        let entries = points("/etc/fstab").into_iter();
-        Self {
-            mounted: points("/proc/self/mounts").into_iter().collect(),
-            fstab: entries.map(|point| resolve_symlinks(&point)).collect(),
+        let read = |file: &str| std::fs::read(file).unwrap_or_default();
+        Self::parse(&read("/proc/self/mounts"), &read("/etc/fstab"))
+    }
+
+    fn parse(mounted: &[u8], fstab: &[u8]) -> Self {
+        let mut mounts = Self {
+            mounted: parse_mount_points(mounted).into_iter().collect(),
+            fstab: Vec::new(),
+            at_boot: Vec::new(),
+        };
+        for line in fstab.split(|byte| *byte == b'\n') {
+            let mut words = line.split(|byte| byte.is_ascii_whitespace() || *byte == b',');
+            let is_manual = words.any(|word| word == b"noauto");
+            for point in parse_mount_points(line) {
+                let point = resolve_symlinks(&point);
+                if !is_manual {
+                    mounts.at_boot.push(point.clone());
+                }
+                mounts.fstab.push(point);
+            }
         }
+        mounts
+    }
+
+    /// Returns the mount points of each boot that are below a [`resolve_symlinks`] path. The root has
+    /// none, because a container that binds it looks after the board and must always start.
+    pub fn boot_disks_below(&self, path: &Path) -> Vec<PathBuf> {
+        let is_below =
+            |point: &&PathBuf| path.parent().is_some() && *point != path && point.starts_with(path);
+        self.at_boot.iter().filter(is_below).cloned().collect()
     }
 
     /// Returns the mount points that exist.
@@ -165,6 +191,17 @@ mod tests {
     }
 
     #[test]
+    fn a_directory_has_the_disks_that_a_boot_mounts_below_it() {
+        let fstab = b"/dev/a /pool/one ext4 defaults,nofail\n/dev/b /pool/spare ext4 noauto,user\n";
+        let mounts = Mounts::parse(b"", fstab);
+        let below = |path: &str| mounts.boot_disks_below(Path::new(path));
+        assert_eq!(below("/pool"), [Path::new("/pool/one")]);
+        for other in ["/", "/pool/one", "/poo"] {
+            assert!(below(other).is_empty(), "{other}");
+        }
+    }
+
+    #[test]
     fn an_automount_is_one_only_while_no_disk_covers_it() {
         let trigger = "30 20 0:40 / /mnt/usb rw shared:2 - autofs systemd-1 rw\n";
         let disk = "31 30 8:1 / /mnt/usb rw - ext4 /dev/sda1 rw\n";
@@ -176,10 +213,7 @@ mod tests {
     #[test]
     fn a_path_below_a_listed_disk_is_missing_until_that_is_mounted() {
         let fstab = b"# /dev/a /old ext4\n/dev/b / ext4\n/dev/c none swap\nLABEL=x  /mnt/my\\040disk ext4 nofail\n";
-        let mut mounts = Mounts {
-            mounted: BTreeSet::new(),
-            fstab: parse_mount_points(fstab),
-        };
+        let mut mounts = Mounts::parse(b"", fstab);
         let disk = Path::new("/mnt/my disk");
         let below = Path::new("/mnt/my disk/data");
         assert_eq!(

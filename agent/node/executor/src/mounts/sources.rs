@@ -134,7 +134,14 @@ impl BindSources {
             Some(parent) if may_mount_on_source(record, mount) => parent.to_owned(),
             _ => source.clone(),
         });
-        self.disks.check(on_disks.collect(), is_new)?;
+        let mut on_disks: Vec<PathBuf> = on_disks.collect();
+        // What the container wrote to the mount point of a late disk would be hidden by that disk.
+        for (mount, source) in &binds {
+            if mount.writable && !mount.non_recursive {
+                on_disks.extend(Mounts::read().boot_disks_below(&resolve_symlinks(source)));
+            }
+        }
+        self.disks.check(on_disks, is_new)?;
         for (mount, source) in binds.into_iter().filter(|(_, source)| !source.exists()) {
             check_connected(&source)?;
             if must_exist(&record.create, &mount.destination) {
