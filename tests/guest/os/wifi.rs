@@ -121,6 +121,13 @@ fn rotate_the_password(board: &Board) {
     assert!(!applied.exits(0).err.contains("raspberrypi"), "{applied}");
     assert_eq!(board.profiles(), "skep-next");
     board.root("! journalctl -u skep | grep 'of next month' && ! grep -r 'of next month' /var/lib/skep/os/record").ok();
+
+    let removal = manual_block("guides/change-the-network.md", "sh");
+    board.sh(&removal.replace("pi1", "raspberrypi")).ok();
+    board
+        .root("! grep -r 'psk=of Imager' /etc/NetworkManager")
+        .ok();
+    wait_for_connection(board, "skep-next");
 }
 
 #[test]
