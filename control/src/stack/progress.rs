@@ -23,7 +23,8 @@ fn platform_names<'a>(platforms: impl Iterator<Item = &'a Platform>) -> String {
     let names: BTreeSet<String> = platforms
         .map(|platform| format!("{}/{}", platform.os, platform.architecture))
         .collect();
-    Vec::from_iter(names).join(" or ")
+    let names: Vec<String> = names.into_iter().collect();
+    names.join(" or ")
 }
 
 /// What the leader knows of the tasks.

@@ -185,7 +185,8 @@ mod tests {
             (&[first, second], true),
         ] {
             let host = MountInfo::parse(format!("{card}{}", disks.concat()).as_bytes());
-            let expected = Vec::from_iter(is_stale.then_some(Path::new("/my data")));
+            let stale_point = is_stale.then_some(Path::new("/my data"));
+            let expected: Vec<&Path> = stale_point.into_iter().collect();
             assert_eq!(container.stale_points(&host), expected, "{disks:?}");
         }
     }

@@ -74,7 +74,7 @@ impl Executor {
         })
     }
 
-    /// Returns whether a start would find a disk at `source`, and not the card below its mount point.
+    /// Returns whether `source` is on a mounted file system other than the root file system.
     fn has_disk(&self, source: &Path, host: &MountInfo) -> bool {
         let source = resolve_symlinks(source);
         let mounts = Mounts::read();

@@ -41,7 +41,7 @@ pub fn sync_tree(dir: &Path) -> io::Result<()> {
     dir.sync_all()
 }
 
-/// What tells a file from every other on this machine, whichever path leads to it.
+/// A file's device and inode numbers, which identify it on this machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileId {
     device: u64,
@@ -49,7 +49,7 @@ pub struct FileId {
 }
 
 impl FileId {
-    /// Returns the ID of the file that `path` leads to now, or `None` if stat(2) fails.
+    /// Returns the ID of the file at `path`, following symlinks, or `None` if stat(2) fails.
     pub fn of(path: &Path) -> Option<Self> {
         let metadata = fs::metadata(path).ok()?;
         Some(Self {
