@@ -92,6 +92,11 @@ struct Mount {
 }
 
 impl MountInfo {
+    /// Reads the mounts of this process.
+    pub fn read() -> std::io::Result<Self> {
+        Ok(Self::parse(&std::fs::read("/proc/self/mountinfo")?))
+    }
+
     /// Reads the mounts of a process in `/proc`. One that has ended has none.
     pub fn of_process(name: &str) -> Self {
         Self::parse(&std::fs::read(format!("/proc/{name}/mountinfo")).unwrap_or_default())
@@ -126,6 +131,12 @@ impl MountInfo {
 
     pub fn has_point(&self, point: &Path) -> bool {
         self.stacks.contains_key(point)
+    }
+
+    /// Returns a mount point that is below `dir`.
+    pub fn point_below(&self, dir: &Path) -> Option<&Path> {
+        let mut points = self.stacks.keys().map(PathBuf::as_path);
+        points.find(|point| *point != dir && point.starts_with(dir))
     }
 
     /// Returns whether `point` waits for an access, at which the automounter mounts its disk.
@@ -199,6 +210,23 @@ mod tests {
         assert_eq!(below("/pool"), [Path::new("/pool/one")]);
         for other in ["/", "/pool/one", "/poo"] {
             assert!(below(other).is_empty(), "{other}");
+        }
+    }
+
+    #[test]
+    fn a_mount_is_found_below_a_directory_whatever_its_name_has() {
+        for (escaped, dir) in [
+            ("/a\\040b", "/a b"),
+            ("/a\\011b", "/a\tb"),
+            ("/a\\134b", "/a\\b"),
+        ] {
+            let line = format!("36 35 98:0 / {escaped}/disk rw - ext4 /dev/sda1 rw\n");
+            let table = MountInfo::parse(line.as_bytes());
+            let disk = Path::new(dir).join("disk");
+            assert!(table.has_point(&disk), "{dir}");
+            assert_eq!(table.point_below(Path::new(dir)), Some(disk.as_path()));
+            assert_eq!(table.point_below(&disk), None);
+            assert_eq!(table.point_below(Path::new("/a")), None);
         }
     }
 

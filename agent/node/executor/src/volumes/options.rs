@@ -3,6 +3,7 @@
 
 use rustix::mount::MountFlags;
 use skep_base::error::Error;
+use skep_base::mount_check::MountInfo;
 use skep_control::model::Labels;
 use std::ffi::CString;
 use std::io;
@@ -165,21 +166,18 @@ fn resolve(name: &str) -> Result<IpAddr, String> {
 
 /// Returns true if `target` is a mount point.
 pub(super) fn is_mounted(target: &Path) -> bool {
-    let table = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    mounted_in(&table, &as_in_mountinfo(target))
+    MountInfo::read().is_ok_and(|table| table.has_point(&as_in_mountinfo(target)))
 }
 
 /// Fails if the host has mounted something below a volume's directory. The mount would go along
 /// when that directory is removed or replaced.
 pub(super) fn check_no_mount_below(data: &Path) -> Result<(), Error> {
-    let table = std::fs::read_to_string("/proc/self/mountinfo")
+    let table = MountInfo::read()
         .map_err(|error| Error::internal(format!("read /proc/self/mountinfo: {error}")))?;
-    let prefix = format!("{}/", escaped(&as_in_mountinfo(data)));
-    let mut mount_points = table.lines().filter_map(|line| line.split(' ').nth(4));
-    match mount_points.find(|point| point.starts_with(&prefix)) {
+    match table.point_below(&as_in_mountinfo(data)) {
         Some(point) => Err(Error::conflict(format!(
             "the volume stays as it is, because something is mounted at {}: unmount that first",
-            point.replace("\\040", " ")
+            point.display()
         ))),
         None => Ok(()),
     }
@@ -194,18 +192,6 @@ fn as_in_mountinfo(target: &Path) -> PathBuf {
         .zip(target.file_name())
         .map(|(parent, name)| parent.join(name));
     real.unwrap_or_else(|| target.to_owned())
-}
-
-/// The kernel escapes spaces in paths as octal.
-fn escaped(path: &Path) -> String {
-    path.to_string_lossy().replace(' ', "\\040")
-}
-
-fn mounted_in(mountinfo: &str, target: &Path) -> bool {
-    let escaped = escaped(target);
-    mountinfo
-        .lines()
-        .any(|line| line.split(' ').nth(4) == Some(escaped.as_str()))
 }
 
 #[cfg(test)]
@@ -308,12 +294,5 @@ mod tests {
         ] {
             assert_eq!(source(kind, device, options).as_deref(), Ok(device));
         }
-    }
-
-    #[test]
-    fn mount_table_is_read_by_its_fifth_column() {
-        let table = "36 35 98:0 / /a\\040b rw - ext3 /dev/root rw\n";
-        assert!(mounted_in(table, Path::new("/a b")));
-        assert!(!mounted_in(table, Path::new("/a")));
     }
 }

@@ -9,6 +9,7 @@ use rustix::fs::Mode;
 use rustix::mount::{MountPropagationFlags, UnmountFlags};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags};
 use skep_base::error::{Error, Result};
+use skep_base::mount_check::MountInfo;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsFd;
@@ -96,12 +97,7 @@ pub(crate) fn exists(path: &Path) -> bool {
 }
 
 fn is_mount(path: &Path) -> Result<bool> {
-    let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-    let path = path.canonicalize()?;
-    Ok(mounts
-        .lines()
-        .filter_map(|line| line.split(' ').nth(4))
-        .any(|at| Path::new(at) == path))
+    Ok(MountInfo::read()?.has_point(&path.canonicalize()?))
 }
 
 /// Runs `f` inside the namespace at `path`, and waits for it.
