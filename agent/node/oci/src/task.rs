@@ -24,6 +24,13 @@ pub const PROJECT_LABEL: &str = "com.docker.compose.project";
 pub const PROJECT_SERVICE_LABEL: &str = "com.docker.compose.service";
 /// Compose's label that is `True` for a container of `compose run`.
 pub const ONE_OFF_CONTAINER_LABEL: &str = "com.docker.compose.oneoff";
+
+/// Returns whether these are the labels of a container of `compose run`.
+pub fn is_one_off_container(labels: &Labels) -> bool {
+    labels
+        .get(ONE_OFF_CONTAINER_LABEL)
+        .is_some_and(|value| value == "True")
+}
 /// Compose's label for the services that a container depends on, as `SERVICE:CONDITION:RESTART,...`.
 pub const DEPENDS_ON_LABEL: &str = "com.docker.compose.depends_on";
 

@@ -20,7 +20,8 @@ use skep_control::model::{
     CONTAINER_NAME_LABEL, ContainerCreate, ContainerId, Hooks, HostRestartPolicy, PortConfig,
     TaskId, WallTime,
 };
-use skep_oci::task::ONE_OFF_CONTAINER_LABEL;
+use skep_control::worker::{LocalExit, RestartDecision, decide_restart};
+use skep_oci::task::is_one_off_container;
 use std::path::PathBuf;
 
 /// Exit code of a container whose exit was not observed, because the host went down.
@@ -81,8 +82,7 @@ impl Record {
 
     /// Returns true for a project's container that its slot's next task may take over.
     pub(crate) fn is_lasting(&self) -> bool {
-        let one_off = self.create.config.labels.get(ONE_OFF_CONTAINER_LABEL);
-        self.compose_name().is_some() && one_off.is_none_or(|value| value != "True")
+        self.compose_name().is_some() && !is_one_off_container(&self.create.config.labels)
     }
 
     /// Returns every task by which the container is found.
@@ -258,14 +258,16 @@ impl State {
     /// Returns whether a standalone container's restart policy restarts it after this exit. The
     /// engine decides when.
     pub(crate) fn will_restart(&self, policy: &HostRestartPolicy) -> bool {
-        let tries_left = policy.maximum_retry_count <= 0
-            || i64::try_from(self.restart_count).is_ok_and(|n| n < policy.maximum_retry_count);
-        !self.stopped_by_user
-            && match policy.name.as_str() {
-                "always" | "unless-stopped" => true,
-                "on-failure" => self.exit_code != 0 && tries_left,
-                _ => false,
-            }
+        let decision = decide_restart(LocalExit {
+            policy,
+            code: self.exit_code,
+            by_user: self.stopped_by_user,
+            at_boot: false,
+            restarts: u32::try_from(self.restart_count).unwrap_or(u32::MAX),
+            pause_ms: 0,
+            up_ms: 0,
+        });
+        decision != RestartDecision::Leave
     }
 
     pub(crate) fn check_kill(&self, id: &str) -> Result<()> {

@@ -9,7 +9,7 @@ use crate::container::record::{MountRecord, Record, Status};
 use crate::disks::is_volatile;
 use skep_base::files::resolve_symlinks;
 use skep_base::mount_check::{MountInfo, Mounts};
-use skep_oci::task::ONE_OFF_CONTAINER_LABEL;
+use skep_oci::task::is_one_off_container;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -19,8 +19,7 @@ fn is_long_running(record: &Record) -> bool {
     if record.task.is_none() {
         return !matches!(record.create.host.restart_policy.name.as_str(), "" | "no");
     }
-    let one_off = record.create.config.labels.get(ONE_OFF_CONTAINER_LABEL);
-    one_off.is_none_or(|value| value != "True")
+    !is_one_off_container(&record.create.config.labels)
 }
 
 impl Executor {

@@ -55,10 +55,7 @@ impl Executor {
 /// container's name, that of its slot outlasts the next deploy.
 fn cp_destination(create: &ContainerCreate, aside: &SetAside) -> Option<String> {
     let labels = &create.config.labels;
-    let is_one_off = labels
-        .get(skep_oci::task::ONE_OFF_CONTAINER_LABEL)
-        .is_some_and(|value| value == "True");
-    if is_one_off || aside.is_file_mount {
+    if skep_oci::task::is_one_off_container(labels) || aside.is_file_mount {
         return None;
     }
     let (slot, _task) = labels.get("com.docker.swarm.task.name")?.rsplit_once('.')?;

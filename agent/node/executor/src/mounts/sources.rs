@@ -14,6 +14,7 @@ use skep_base::mutex::lock;
 use skep_base::{disk, mirror};
 use skep_control::format::shell_word;
 use skep_oci::BindMount;
+use std::cell::LazyCell;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -136,9 +137,10 @@ impl BindSources {
         });
         let mut on_disks: Vec<PathBuf> = on_disks.collect();
         // What the container wrote to the mount point of a late disk would be hidden by that disk.
+        let mounts = LazyCell::new(Mounts::read);
         for (mount, source) in &binds {
             if mount.writable && !mount.non_recursive {
-                on_disks.extend(Mounts::read().boot_disks_below(&resolve_symlinks(source)));
+                on_disks.extend(mounts.boot_disks_below(&resolve_symlinks(source)));
             }
         }
         self.disks.check(on_disks, is_new)?;

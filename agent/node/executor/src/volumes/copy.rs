@@ -9,6 +9,7 @@ use rustix::fs::{
 };
 use skep_base::disk;
 use skep_base::error::Result;
+use skep_base::files::sync_tree;
 use skep_tree::{Entry, Found, HardLinks, Inode, Kind, Order, Unsupported, WalkError, Writeback};
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -96,15 +97,11 @@ pub(super) fn copy_up_durably(image: &Path, staging: &Path, volume: &Path) -> Re
 /// Like [`copy_up_durably`], for a volume that mounts other storage.
 pub(super) fn copy_up_in_place(image: &Path, volume: &Path) -> Result<()> {
     copy_up(image, volume)?;
-    sync_file_system(volume).map_err(|error| disk::io_error("sync", volume, &error))
-}
-
-fn sync_file_system(dir: &Path) -> io::Result<()> {
-    Ok(rustix::fs::syncfs(File::open(dir)?)?)
+    sync_tree(volume).map_err(|error| disk::io_error("sync", volume, &error))
 }
 
 fn move_entries(staging: &Path, volume: &Path) -> io::Result<()> {
-    sync_file_system(staging)?;
+    sync_tree(staging)?;
     let entries = fs::read_dir(staging)?.collect::<io::Result<Vec<_>>>()?;
     for entry in entries {
         let to = volume.join(entry.file_name());
