@@ -91,7 +91,7 @@ fn a_board_ends_with_what_its_profiles_say_or_refuses_them() {
     for (lines, reason) in [
         ("gatway=10.77.0.1", "would ignore gatway of [ipv4]"),
         ("may-fail=no", "would ignore may-fail of [ipv4]"),
-        ("[ip6]\nmethod=auto", "would ignore method of [ip6]"),
+        ("[ip6]\ndad-timeout=0", "would ignore dad-timeout of [ip6]"),
         ("", "has no gateway any more"),
     ] {
         board.write_profiles(&[("lan", &wired("10.77.0.100", lines))]);
