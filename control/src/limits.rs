@@ -8,6 +8,7 @@ use crate::format::units;
 use crate::model::{Node, NodeDescription, NodeRole};
 use postcard::ser_flavors::Flavor;
 use serde::Serialize;
+use std::convert::Infallible;
 
 /// The engine label that overrides the memory from which limits are derived. The
 /// agent sets it when its cgroup allows less than the machine has.
@@ -114,17 +115,21 @@ struct SizeEstimator {
 
 impl Flavor for SizeEstimator {
     type Output = u64;
+    type PushError = Infallible;
+    type FinalizeError = Infallible;
 
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
         self.bytes += 8 + bytes.len() as u64;
         Ok(())
     }
 
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        self.try_extend(&[byte])
+    fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
+        // A varint arrives byte by byte, and only its last byte lacks the high bit.
+        self.bytes += if byte < 0x80 { 8 + 1 } else { 1 };
+        Ok(())
     }
 
-    fn finalize(self) -> postcard::Result<u64> {
+    fn finalize(self) -> Result<u64, Infallible> {
         Ok(self.bytes)
     }
 }

@@ -369,7 +369,7 @@ mod tests {
         let mut feed = Feed::default();
         let nodes = ["a".into(), "b".into()];
         feed.update(Millis(0), &listing(), live(&nodes), report);
-        let stored = postcard::to_allocvec(&feed).unwrap();
+        let stored = postcard::to_vec(&feed).unwrap();
         let mut feed: Feed = postcard::from_bytes(&stored).unwrap();
         feed.recall_until(Millis(100));
         assert!(!feed.update(Millis(1), &listing(), live(&[]), report));

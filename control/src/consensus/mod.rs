@@ -584,7 +584,7 @@ impl Consensus {
 
 /// Encodes `envelope`. Writing to memory cannot fail for types of known length.
 fn encode(envelope: &Envelope) -> Vec<u8> {
-    postcard::to_allocvec(envelope).unwrap_or_default()
+    postcard::to_vec(envelope).unwrap_or_default()
 }
 
 #[cfg(test)]

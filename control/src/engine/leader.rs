@@ -625,7 +625,7 @@ pub(super) fn undelivered_assignments(
 
 /// Returns the encoded size in bytes.
 fn encoded_len(value: &impl serde::Serialize) -> usize {
-    postcard::to_allocvec(value).map_or(usize::MAX, |bytes| bytes.len())
+    postcard::to_vec(value).map_or(usize::MAX, |bytes| bytes.len())
 }
 
 /// Truncates a reported state to the size limits, which a correct node never exceeds.

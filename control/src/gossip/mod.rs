@@ -28,6 +28,7 @@ mod record;
 mod relays;
 mod suspicion;
 mod swim;
+mod swim_codec;
 
 #[doc(hidden)]
 pub use crate::deprecated::gossip::*;

@@ -12,8 +12,9 @@
 
 use super::identity::Identity;
 use super::reach::Reach;
+use super::swim_codec::{CodecError, PostcardCodec};
 use bytes::{Buf, BufMut};
-use foca::{Codec, Header, Member, Message, PostcardCodec};
+use foca::{Codec, Header, Member, Message};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -133,21 +134,21 @@ fn distance(one: &Identity, other: &Identity) -> u64 {
 }
 
 impl Codec<Identity> for ProbeRadius {
-    type Error = postcard::Error;
+    type Error = CodecError;
 
     fn encode_header(
         &mut self,
         header: &Header<Identity>,
         to: impl BufMut,
-    ) -> postcard::Result<()> {
+    ) -> Result<(), CodecError> {
         let is_probe = matches!(header.message, Message::Ping(_));
         if is_probe && !self.spans(&header.src, &header.dst) {
-            return Err(postcard::Error::WontImplement);
+            return Err(CodecError::OutsideRadius);
         }
         PostcardCodec.encode_header(header, to)
     }
 
-    fn decode_header(&mut self, from: impl Buf) -> postcard::Result<Header<Identity>> {
+    fn decode_header(&mut self, from: impl Buf) -> Result<Header<Identity>, CodecError> {
         PostcardCodec.decode_header(from)
     }
 
@@ -155,11 +156,11 @@ impl Codec<Identity> for ProbeRadius {
         &mut self,
         member: &Member<Identity>,
         to: impl BufMut,
-    ) -> postcard::Result<()> {
+    ) -> Result<(), CodecError> {
         PostcardCodec.encode_member(member, to)
     }
 
-    fn decode_member(&mut self, from: impl Buf) -> postcard::Result<Member<Identity>> {
+    fn decode_member(&mut self, from: impl Buf) -> Result<Member<Identity>, CodecError> {
         PostcardCodec.decode_member(from)
     }
 }

@@ -144,7 +144,7 @@ pub(crate) struct Addenda {
 
 impl Addenda {
     fn add_to(&self, parts: &mut Parts) {
-        let mut put = |kind, bytes: Result<Vec<u8>, postcard::Error>| {
+        let mut put = |kind, bytes: Result<Vec<u8>, _>| {
             parts.insert(
                 PartKey {
                     kind,
@@ -154,29 +154,29 @@ impl Addenda {
             );
         };
         if !self.managers.is_empty() {
-            put(MANAGERS, postcard::to_allocvec(&self.managers));
+            put(MANAGERS, postcard::to_vec(&self.managers));
         }
         if self.machine_faults != health::MachineFaults::default() {
-            put(MACHINE_FAULTS, postcard::to_allocvec(&self.machine_faults));
+            put(MACHINE_FAULTS, postcard::to_vec(&self.machine_faults));
         }
         if !self.agent_faults.is_empty() {
-            put(AGENT_FAULTS, postcard::to_allocvec(&self.agent_faults));
+            put(AGENT_FAULTS, postcard::to_vec(&self.agent_faults));
         }
         if let Some(stamp) = self.listing_stamp {
-            put(LISTING_STAMP, postcard::to_allocvec(&stamp));
+            put(LISTING_STAMP, postcard::to_vec(&stamp));
         }
         if !self.floating_claims.is_empty() {
             put(FLOATING_CLAIMS, Ok(self.floating_claims.clone()));
         }
         if !self.out_of_reach.is_empty() {
-            put(OUT_OF_REACH, postcard::to_allocvec(&self.out_of_reach));
+            put(OUT_OF_REACH, postcard::to_vec(&self.out_of_reach));
         }
         for (id, ports) in &self.exposed_ports {
             if let Some(part) = parts.get_mut(&PartKey {
                 kind: ENDPOINT,
                 id: id.to_string(),
             }) {
-                part.extend(postcard::to_allocvec(ports).unwrap_or_default());
+                part.extend(postcard::to_vec(ports).unwrap_or_default());
             }
         }
     }
@@ -224,7 +224,7 @@ impl Body {
     pub(super) fn parts(&self) -> Parts {
         let mut parts = Parts::new();
         let mut put = |kind, id: &str, bytes: Result<Vec<u8>, _>| {
-            if let Ok::<_, postcard::Error>(bytes) = bytes {
+            if let Ok(bytes) = bytes {
                 parts.insert(
                     PartKey {
                         kind,
@@ -234,44 +234,44 @@ impl Body {
                 );
             }
         };
-        put(DESCRIPTION, "", postcard::to_allocvec(&self.description));
+        put(DESCRIPTION, "", postcard::to_vec(&self.description));
         let condition = &self.condition;
-        put(LOAD, "", postcard::to_allocvec(&condition.load));
-        put(IMAGES, "", postcard::to_allocvec(&condition.images));
+        put(LOAD, "", postcard::to_vec(&condition.load));
+        put(IMAGES, "", postcard::to_vec(&condition.images));
         if let Some(ip) = condition.data_path {
-            put(DATA_PATH, "", postcard::to_allocvec(&ip));
+            put(DATA_PATH, "", postcard::to_vec(&ip));
         }
         if condition.lacks_vxlan {
             put(LACKS_VXLAN, "", Ok(Vec::new()));
         }
         if let Some(mtu) = condition.link_mtu {
-            put(LINK_MTU, "", postcard::to_allocvec(&mtu));
+            put(LINK_MTU, "", postcard::to_vec(&mtu));
         }
         if !condition.listeners.is_empty() {
-            put(LISTENERS, "", postcard::to_allocvec(&condition.listeners));
+            put(LISTENERS, "", postcard::to_vec(&condition.listeners));
         }
         if !self.addresses.is_empty() {
-            put(ADDRESSES, "", postcard::to_allocvec(&self.addresses));
+            put(ADDRESSES, "", postcard::to_vec(&self.addresses));
         }
         for it in &self.names {
             let id = format!("{} {}", it.network, it.container);
-            put(NAMES, &id, postcard::to_allocvec(it));
+            put(NAMES, &id, postcard::to_vec(it));
         }
         for (kind, version) in [
             (MAX_LOG_VERSION, self.reads),
             (REQUIRED_LOG_VERSION, self.lacks),
         ] {
             if version != 0 {
-                put(kind, "", postcard::to_allocvec(&version));
+                put(kind, "", postcard::to_vec(&version));
             }
         }
         if self.is_back_soon {
             put(RESTARTING, "", Ok(Vec::new()));
         }
         #[cfg(feature = "next")]
-        put(NEXT, "", postcard::to_allocvec("of the next version"));
+        put(NEXT, "", postcard::to_vec("of the next version"));
         for (id, endpoint) in &self.endpoints {
-            put(ENDPOINT, id.as_str(), postcard::to_allocvec(endpoint));
+            put(ENDPOINT, id.as_str(), postcard::to_vec(endpoint));
         }
         parts
     }
@@ -598,12 +598,12 @@ pub(super) fn changed_keys(old: &Parts, new: &Parts) -> Vec<PartKey> {
 }
 
 fn encode_parts(parts: &Parts) -> Box<[u8]> {
-    postcard::to_allocvec(parts).unwrap_or_default().into()
+    postcard::to_vec(parts).unwrap_or_default().into()
 }
 
 /// Returns the bytes that the owner signs. `parts` comes from [`encode_parts`].
 fn signing_bytes(node: &NodeId, stamp: Stamp, parts: &[u8]) -> Vec<u8> {
-    let mut bytes = postcard::to_allocvec(&("skep record 1", node, stamp)).unwrap_or_default();
+    let mut bytes = postcard::to_vec(&("skep record 1", node, stamp)).unwrap_or_default();
     bytes.extend_from_slice(parts);
     bytes
 }

@@ -7,7 +7,8 @@
 use super::identity::{Identity, NodeKey};
 use super::neighbours::ProbeRadius;
 use super::reach::Reach;
-use foca::{Codec, Header, Member, Message, PostcardCodec};
+use super::swim_codec::PostcardCodec;
+use foca::{Codec, Header, Member, Message};
 
 #[derive(Default)]
 pub(super) struct Relays {

@@ -10,12 +10,13 @@ use super::pace::Pace;
 use super::reach::Reach;
 use super::relays::{Relays, Routing};
 use super::suspicion::{self, Suspicions};
+use super::swim_codec::PostcardCodec;
 use crate::model::{Millis, NodeId};
 use crate::random::Random;
 use crate::wire::{Contact, DATAGRAM_MAX};
 use foca::{
     AccumulatingRuntime, Codec, Config, Foca, Member, Message, NoCustomBroadcast,
-    OwnedNotification, PostcardCodec, Runtime, State, Timer,
+    OwnedNotification, Runtime, State, Timer,
 };
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -94,7 +94,7 @@ impl Record for Ledger {
 
     // 0.2.0 stores it as postcard.
     fn to_bytes(&self) -> Option<Vec<u8>> {
-        postcard::to_allocvec(self).ok()
+        postcard::to_vec(self).ok()
     }
 
     fn from_bytes(bytes: &[u8]) -> Option<Self> {

@@ -1,7 +1,9 @@
 //! Serializes the cluster state as the snapshot that starts a compacted log.
 
 use super::*;
+use postcard::{DeserializerError, UnexpectedEnd};
 use serde::{Deserialize, Serialize};
+use std::convert::Infallible;
 
 /// The state without its indexes, which are rebuilt on load. Add fields only at the end.
 #[derive(Serialize, Deserialize)]
@@ -71,7 +73,7 @@ impl State {
                 .collect(),
         };
         // In-memory serialization cannot fail for types without maps of unknown length.
-        let bytes = postcard::to_allocvec(&(base, locking, networking, stored));
+        let bytes = postcard::to_vec(&(base, locking, networking, stored));
         let bytes = bytes.expect("the state encodes");
         add_marker(self.required_version(), bytes)
     }
@@ -80,7 +82,9 @@ impl State {
     ///
     /// # Errors
     /// The bytes are corrupt, or were written in a newer format.
-    pub fn from_snapshot(bytes: &[u8]) -> Result<Self, postcard::Error> {
+    pub fn from_snapshot(
+        bytes: &[u8],
+    ) -> Result<Self, DeserializerError<UnexpectedEnd, Infallible>> {
         let (format, bytes) = split_marker(bytes);
         let (base, rest) = postcard::take_from_bytes::<BaseSection>(bytes)?;
         let (locking, rest) = match rest {

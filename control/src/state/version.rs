@@ -70,7 +70,7 @@ mod tests {
     #[test]
     fn version_1_has_no_marker_and_cannot_decode_marked_data() {
         let entry = (WallTime(7), Vec::<Change>::new());
-        let bytes = postcard::to_allocvec(&entry).unwrap();
+        let bytes = postcard::to_vec(&entry).unwrap();
         assert_eq!(add_marker(FIRST_VERSION, bytes.clone()), bytes);
         assert_eq!(split_marker(&bytes), (FIRST_VERSION, &bytes[..]));
         let marked = add_marker(3, bytes.clone());

@@ -189,5 +189,5 @@ impl<R: Serialize> WriteQueue<R> {
 /// Encodes `records`. Writing to memory cannot fail for types of known length.
 pub(crate) fn encode<T: Serialize + ?Sized>(records: &T) -> Vec<u8> {
     // An empty encoding would be stored as if it were the data.
-    postcard::to_allocvec(records).expect("a type of known length encodes")
+    postcard::to_vec(records).expect("a type of known length encodes")
 }

@@ -71,7 +71,7 @@ impl AnyMessage {
     /// Encodes the message as a frame payload.
     pub fn to_bytes(&self) -> Vec<u8> {
         // Writing to memory cannot fail for types of known length.
-        postcard::to_allocvec(self).unwrap_or_default()
+        postcard::to_vec(self).unwrap_or_default()
     }
 
     /// Decodes a frame payload, ignoring trailing fields from newer versions.
@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     fn encode(value: &impl Serialize) -> Vec<u8> {
-        postcard::to_allocvec(value).unwrap()
+        postcard::to_vec(value).unwrap()
     }
 
     #[test]

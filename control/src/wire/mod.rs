@@ -226,7 +226,7 @@ impl Message {
     /// Encodes the message as a frame payload.
     pub fn to_bytes(&self) -> Vec<u8> {
         // Writing to memory cannot fail for types of known length.
-        postcard::to_allocvec(self).unwrap_or_default()
+        postcard::to_vec(self).unwrap_or_default()
     }
 
     /// Decodes a frame payload, ignoring trailing fields from newer versions.

@@ -81,7 +81,7 @@ struct Encoded<T> {
 pub fn postcard<T: Serialize + DeserializeOwned>(name: &str) {
     let file = format!("format1/{name}.jsonl");
     let encode = |value: &T| {
-        let bytes = postcard::to_allocvec(value).expect("postcard encodes the value");
+        let bytes = postcard::to_vec(value).expect("postcard encodes the value");
         BASE64_STANDARD.encode(bytes)
     };
     let record = |value: &T| {

@@ -118,7 +118,7 @@ impl SecretTransfer {
         let content = self
             .engine
             .view(move |view| content_for(view, &node, &file));
-        let bytes = postcard::to_stdvec(&content.await).unwrap_or_default();
+        let bytes = postcard::to_vec(&content.await).unwrap_or_default();
         stream.write_all(&bytes).await?;
         stream.close().await
     }

@@ -69,7 +69,7 @@ impl StoredFiles {
         }
         let fetched = self.transfer.fetch_file(file).await?;
         if !fetched.lacks_driver()
-            && let Ok(bytes) = postcard::to_stdvec(&fetched)
+            && let Ok(bytes) = postcard::to_vec(&fetched)
         {
             self.write(file.as_str(), bytes).await;
         }

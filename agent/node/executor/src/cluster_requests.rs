@@ -1,5 +1,6 @@
 //! Requests from the executor to other nodes. The swarm module sends them.
 
+use postcard::{DeserializerError, UnexpectedEnd};
 use serde::{Deserialize, Serialize};
 use skep_base::error::{Error, Result};
 use skep_control::catalog::Catalog;
@@ -10,6 +11,7 @@ use skep_control::model::{FileId, FileSpec, TaskId};
 use skep_images::registry::Transfer;
 use skep_images::{Digest, Platform};
 use smol::channel::{Receiver, Sender, bounded};
+use std::convert::Infallible;
 use std::sync::Arc;
 
 /// A request and the channel for its response.
@@ -111,7 +113,7 @@ impl FetchedFile {
     }
 
     /// Decodes the file, with or without its driver.
-    pub fn decode(bytes: &[u8]) -> Result<Self, postcard::Error> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, DeserializerError<UnexpectedEnd, Infallible>> {
         let (content, rest) = postcard::take_from_bytes(bytes)?;
         let driver = match rest {
             [] => String::new(),

@@ -247,7 +247,7 @@ impl SecretStore {
 
     fn cache(&self, file: &FileId, content: &FetchedFile) -> Result<()> {
         self.ensure_mounted()?;
-        let bytes = postcard::to_stdvec(content);
+        let bytes = postcard::to_vec(content);
         let bytes = bytes.map_err(|e| Error::internal(format!("file {file}: {e}")))?;
         self.cache.write(file, &bytes)
     }
@@ -495,7 +495,7 @@ mod tests {
     fn contents(config: &str) -> BTreeMap<FileId, FetchedFile> {
         // Format 1's encoding, which has no driver.
         let content = |text: &str, is_template: bool| {
-            FetchedFile::decode(&postcard::to_stdvec(&(text, is_template)).unwrap()).unwrap()
+            FetchedFile::decode(&postcard::to_vec(&(text, is_template)).unwrap()).unwrap()
         };
         let secret = ("s1".into(), content("{{s3}}", false));
         [secret, ("c1".into(), content(config, true))].into()

@@ -159,7 +159,8 @@ pub(crate) fn remove_tree(top: &Path) -> io::Result<()> {
 
 /// Replaces a small file atomically and durably.
 pub(crate) fn save(path: &Path, value: &impl Serialize) -> io::Result<()> {
-    let mut bytes = postcard::to_extend(value, vec![FORMAT]).map_err(io::Error::other)?;
+    let mut bytes = vec![FORMAT];
+    postcard::to_extend(value, &mut bytes).map_err(io::Error::other)?;
     bytes.extend(*blake3::hash(&bytes).as_bytes());
     let new = path.with_extension("new");
     remove_file(&new)?;

@@ -109,7 +109,7 @@ impl Index {
     pub(crate) fn hash_attributes(&self, attributes: &Attributes) -> io::Result<[u8; 8]> {
         Ok(self
             .hasher
-            .hash(&postcard::to_stdvec(attributes).map_err(io::Error::other)?))
+            .hash(&postcard::to_vec(attributes).map_err(io::Error::other)?))
     }
 
     /// Returns the ID that a name in the directory `parent` has.

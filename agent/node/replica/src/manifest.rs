@@ -163,7 +163,7 @@ impl Appender {
     }
 
     pub(crate) fn append(&mut self, record: &Record) -> io::Result<()> {
-        let body = postcard::to_stdvec(record).map_err(io::Error::other)?;
+        let body = postcard::to_vec(record).map_err(io::Error::other)?;
         ensure(body.len() <= RECORD_BYTES_MAX, "a record is too long")?;
         self.end = self.end.after(&body)?;
         self.buffer

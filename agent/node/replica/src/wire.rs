@@ -102,7 +102,7 @@ pub(crate) fn encode(
     message: &impl Serialize,
     data: &[u8],
 ) -> io::Result<u64> {
-    let message = postcard::to_stdvec(message).map_err(io::Error::other)?;
+    let message = postcard::to_vec(message).map_err(io::Error::other)?;
     buffer.extend_from_slice(&(message.len() as u32).to_le_bytes());
     buffer.extend_from_slice(&(data.len() as u32).to_le_bytes());
     buffer.extend_from_slice(&message);

@@ -123,7 +123,7 @@ fn read_launch() -> Option<(LaunchSpec, Vec<OwnedFd>)> {
 /// Sends the response to the launch, then redirects fd 0 to /dev/null, because the agent reads
 /// until EOF.
 fn respond(response: &Response) {
-    let bytes = postcard::to_allocvec(response).unwrap_or_default();
+    let bytes = postcard::to_vec(response).unwrap_or_default();
     if let Ok(socket) = rustix::io::dup(rustix::stdio::stdin()) {
         let mut socket = std::fs::File::from(socket);
         let _ = socket.write_all(&bytes);

@@ -60,7 +60,7 @@ impl ExitRecord {
 
     /// Writes the record atomically. The caller must fsync the returned file to make it durable.
     pub(crate) fn write(&self, task_dir: &Path) -> std::io::Result<File> {
-        let mut bytes = postcard::to_allocvec(self).map_err(std::io::Error::other)?;
+        let mut bytes = postcard::to_vec(self).map_err(std::io::Error::other)?;
         bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
         let temporary = task_dir.join("exit.new");
         let mut file = File::create(&temporary)?;

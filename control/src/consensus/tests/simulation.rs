@@ -351,7 +351,7 @@ impl Simulation {
         let member = self.members.get_mut(&id).unwrap();
         let consensus = member.consensus.as_mut()?;
         if consensus.wants_snapshot() {
-            consensus.offer_snapshot(postcard::to_allocvec(&member.state).unwrap());
+            consensus.offer_snapshot(postcard::to_vec(&member.state).unwrap());
         }
         consensus.ready()
     }
@@ -429,7 +429,7 @@ impl Simulation {
         };
         let is_idle = member.writes.is_empty();
         if is_idle {
-            member.disk = consensus.compact(postcard::to_allocvec(&member.state).unwrap());
+            member.disk = consensus.compact(postcard::to_vec(&member.state).unwrap());
         }
         is_idle
     }

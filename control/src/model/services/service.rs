@@ -602,7 +602,7 @@ mod tests {
     }
 
     fn encode(value: &impl Serialize) -> Vec<u8> {
-        postcard::to_allocvec(value).unwrap()
+        postcard::to_vec(value).unwrap()
     }
 
     #[test]

@@ -205,7 +205,7 @@ mod name_tests {
             ..NodeDescription::default()
         };
         description.engine.engine_version = raw.into();
-        let bytes = postcard::to_allocvec(&description).unwrap();
+        let bytes = postcard::to_vec(&description).unwrap();
         let decoded: NodeDescription = postcard::from_bytes(&bytes).unwrap();
         assert_eq!(decoded.hostname, "pi_[31m__é");
         assert_eq!(decoded.engine.engine_version, decoded.hostname);

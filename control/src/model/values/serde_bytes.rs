@@ -61,8 +61,8 @@ mod tests {
             let as_seq = [AsSeq::One(bytes.clone()), AsSeq::Two { first, second }];
             let first = bytes.clone();
             let as_bytes = [AsBytes::One(bytes), AsBytes::Two { first, second }];
-            let written = postcard::to_allocvec(&as_seq).unwrap();
-            assert_eq!(postcard::to_allocvec(&as_bytes).unwrap(), written);
+            let written = postcard::to_vec(&as_seq).unwrap();
+            assert_eq!(postcard::to_vec(&as_bytes).unwrap(), written);
             assert_eq!(postcard::from_bytes(&written), Ok(as_bytes));
         }
     }

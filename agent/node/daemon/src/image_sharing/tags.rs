@@ -338,13 +338,13 @@ mod compat {
     fn nodes_of_each_version_read_the_answer_of_each_leader() {
         let image: Digest = format!("sha256:{:064}", 1).parse().unwrap();
         let older = (image, NodeId::from("n2"), "pi2".to_owned());
-        let from_older = postcard::to_stdvec(&older).unwrap();
+        let from_older = postcard::to_vec(&older).unwrap();
         let mut load: LatestLoad = postcard::from_bytes(&from_older).unwrap();
         assert_eq!((load.image, load.is_update), (image, false));
 
         for is_update in [false, true] {
             load.is_update = is_update;
-            let answer = postcard::to_stdvec(&load).unwrap();
+            let answer = postcard::to_vec(&load).unwrap();
             let read: LatestLoad = postcard::from_bytes(&answer).unwrap();
             assert_eq!(read.is_update, is_update);
             assert_eq!(postcard::from_bytes(&answer), Ok(older.clone()));

@@ -51,7 +51,7 @@ impl FreezeHold {
 
     /// Ends the hold at once. The future tells whether the container has stayed frozen until then.
     pub fn release(self) -> impl Future<Output = bool> + Send {
-        let packet = postcard::to_extend(&Request::Thaw, vec![PROTOCOL]);
+        let packet = postcard::to_vec(&(PROTOCOL, Request::Thaw));
         let is_sent =
             packet.is_ok_and(|it| net::send(&self.socket, &it, SendFlags::NOSIGNAL).is_ok());
         async move { is_sent && matches!(receive(&self.socket).await, Ok(Response::Held(true))) }

@@ -268,7 +268,7 @@ impl Shim {
 
     async fn send(&self, request: &Request) -> Result<Arc<Async<OwnedFd>>> {
         let mut packet = vec![PROTOCOL];
-        packet.extend(postcard::to_allocvec(request).map_err(|e| Error::internal(e.to_string()))?);
+        packet.extend(postcard::to_vec(request).map_err(|e| Error::internal(e.to_string()))?);
         if packet.len() > REQUEST_BYTES_MAX {
             return Err(Error::invalid(format!(
                 "container {}: the request has {} bytes, more than {REQUEST_BYTES_MAX}",
@@ -424,8 +424,7 @@ fn spawn(
         message: format!("container {}: cannot start its shim: {e}", launch.id),
     };
     let timing = launch.lease.as_ref().map(|lease| lease.timing);
-    let bytes =
-        postcard::to_allocvec(&(launch, timing)).map_err(|e| fail(std::io::Error::other(e)))?;
+    let bytes = postcard::to_vec(&(launch, timing)).map_err(|e| fail(std::io::Error::other(e)))?;
     if bytes.len() > LAUNCH_BYTES_MAX {
         return Err(fail(std::io::Error::other(format!(
             "its launch request has {} bytes, more than {LAUNCH_BYTES_MAX}",

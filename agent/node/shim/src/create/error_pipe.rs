@@ -58,7 +58,7 @@ impl ErrorPipeWriter {
     }
 
     fn send(&self, message: &Message) {
-        if let Ok(bytes) = postcard::to_allocvec_cobs(message) {
+        if let Ok(bytes) = postcard::to_vec_cobs(message) {
             let _ = rustix::io::write(self.pipe.as_fd(), &bytes);
         }
     }

@@ -247,7 +247,7 @@ fn write_plan(bundle: &Bundle, plan: &LaunchPlan) -> std::io::Result<Vec<seccomp
     let filter = seccomp::compile(&profile, seccomp::Arch::native());
     let fields: Vec<(u16, u8, u8, u32)> =
         filter.iter().map(|i| (i.code, i.jt, i.jf, i.k)).collect();
-    let bytes = postcard::to_allocvec(&fields).map_err(std::io::Error::other)?;
+    let bytes = postcard::to_vec(&fields).map_err(std::io::Error::other)?;
     std::fs::write(bundle.filter(), bytes)?;
     Ok(filter)
 }

@@ -66,7 +66,7 @@ impl Client {
     }
 
     pub(super) fn respond(&mut self, response: &Response) {
-        if let Ok(packet) = postcard::to_allocvec(response) {
+        if let Ok(packet) = postcard::to_vec(response) {
             self.send(&packet);
         }
     }

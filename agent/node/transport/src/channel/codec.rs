@@ -102,7 +102,8 @@ pub(crate) fn describe_code(code: VarInt) -> String {
 
 /// Encodes a value with its length prefix. Returns `None` if it exceeds the maximum frame size.
 pub(crate) fn encode<T: Serialize>(value: &T) -> Option<Frame> {
-    let mut frame = postcard::to_extend(value, vec![0; LENGTH_BYTES]).ok()?;
+    let mut frame = vec![0; LENGTH_BYTES];
+    postcard::to_extend(value, &mut frame).ok()?;
     let length = frame.len() - LENGTH_BYTES;
     if length > FRAME_MAX {
         return None;

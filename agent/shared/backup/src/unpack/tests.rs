@@ -22,7 +22,7 @@ impl Recorder {
     }
 
     fn put(&mut self, request: &Request, data: &[u8]) {
-        let message = postcard::to_stdvec(request).unwrap();
+        let message = postcard::to_vec(request).unwrap();
         for part in [&message[..], data] {
             self.bytes.extend((part.len() as u32).to_le_bytes());
         }

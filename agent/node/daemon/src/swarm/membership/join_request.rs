@@ -22,7 +22,7 @@ impl JoinPayload {
     /// # Errors
     /// Does not fail for values that the agent builds itself.
     pub(crate) fn encode(&self) -> Result<Vec<u8>> {
-        postcard::to_stdvec(self).map_err(|e| Error::internal(format!("description: {e}")))
+        postcard::to_vec(self).map_err(|e| Error::internal(format!("description: {e}")))
     }
 }
 

@@ -23,7 +23,7 @@ impl<T: Serialize + DeserializeOwned> DiskList<T> {
     }
 
     pub(super) fn push(&mut self, item: &T) -> io::Result<()> {
-        let bytes = postcard::to_allocvec(item).map_err(io::Error::other)?;
+        let bytes = postcard::to_vec(item).map_err(io::Error::other)?;
         self.file.write_all(&bytes.len().to_ne_bytes())?;
         self.file.write_all(&bytes)
     }

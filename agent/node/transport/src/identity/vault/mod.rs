@@ -342,7 +342,7 @@ fn cipher(key: &UnlockKey) -> Result<LessSafeKey> {
 /// Encrypts the secrets and returns the nonce, ciphertext and tag. A random nonce is safe because a
 /// key encrypts only a few records per year.
 fn encrypt(key: &UnlockKey, secrets: &Secrets) -> Result<Vec<u8>> {
-    let mut body = postcard::to_stdvec(secrets).map_err(|e| crypto_error(&e))?;
+    let mut body = postcard::to_vec(secrets).map_err(|e| crypto_error(&e))?;
     let nonce: [u8; NONCE_LEN] = random()?;
     let cipher = cipher(key)?;
     let unique = Nonce::assume_unique_for_key(nonce);
