@@ -8,8 +8,9 @@
 //! after a skipped hour, or in the first of two repeated hours. Jobs whose hour field starts with
 //! `*` get no special handling.
 
-use chrono::{DateTime, Datelike, Timelike};
-use tz::TimeZone;
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::{Offset, TimeZone};
 
 const MINUTE: i64 = 60;
 const HOUR: i64 = 60 * MINUTE;
@@ -148,7 +149,7 @@ impl CronExpression {
     }
 
     fn matches(&self, local: i64) -> bool {
-        let Some(time) = DateTime::from_timestamp(local, 0) else {
+        let Some(time) = civil_time(local) else {
             return false;
         };
         self.minutes >> time.minute() & 1 == 1
@@ -157,11 +158,11 @@ impl CronExpression {
     }
 
     fn matches_day(&self, local: i64) -> bool {
-        let Some(time) = DateTime::from_timestamp(local, 0) else {
+        let Some(time) = civil_time(local) else {
             return false;
         };
         let day = self.days >> time.day() & 1 == 1;
-        let weekday = self.weekdays >> time.weekday().num_days_from_sunday() & 1 == 1;
+        let weekday = self.weekdays >> time.weekday().to_sunday_zero_offset() & 1 == 1;
         let has_day = if self.matches_either_day {
             day || weekday
         } else {
@@ -178,9 +179,13 @@ impl CronExpression {
 
     /// Returns the zone's UTC offset in seconds at time `at`.
     fn offset(&self, at: i64) -> i64 {
-        let local = self.zone.find_local_time_type(at);
-        local.map_or(0, |local| local.ut_offset().into())
+        Timestamp::from_second(at).map_or(0, |at| self.zone.to_offset(at).seconds().into())
     }
+}
+
+/// Returns the date and time of day of `local`, which is Unix seconds plus the zone's offset.
+fn civil_time(local: i64) -> Option<DateTime> {
+    Some(Offset::UTC.to_datetime(Timestamp::from_second(local).ok()?))
 }
 
 /// Parses a field into a bit set: `*`, `5`, `mon-fri`, `*/15`, `10-20/2`, or a comma-separated list
@@ -228,9 +233,6 @@ fn parse_field(text: &str, field: &Field) -> Result<u64, String> {
 
 /// Parses a time zone name or POSIX rule.
 fn parse_zone(text: &str) -> Result<TimeZone, String> {
-    /// A TZif v3 block without transitions. Two of them and a rule form a TZif file, whose parser
-    /// accepts every rule that real zone files use.
-    const TZIF_BLOCK: &[u8] = b"TZif3\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\x04\0\0\0\0\0\0UTC\0";
     let mut rule = text;
     let mut current = "";
     for line in include_str!("zones.txt").lines() {
@@ -243,9 +245,7 @@ fn parse_zone(text: &str) -> Result<TimeZone, String> {
             None => current = line,
         }
     }
-    let file = [TZIF_BLOCK, TZIF_BLOCK, b"\n", rule.as_bytes(), b"\n"].concat();
-    let is_rule = !rule.is_empty() && rule.len() <= ZONE_LEN_MAX && !rule.contains('\n');
-    let zone = is_rule.then(|| TimeZone::from_tz_data(&file).ok());
+    let zone = (rule.len() <= ZONE_LEN_MAX).then(|| TimeZone::posix(rule.trim_ascii()).ok());
     zone.flatten().ok_or_else(|| {
         format!("{text:?} is no time zone: it is a name such as Europe/Berlin, or a rule such as CET-1CEST,M3.5.0,M10.5.0/3")
     })
@@ -256,8 +256,8 @@ mod tests {
     use super::*;
 
     fn seconds(text: &str) -> i64 {
-        let at = DateTime::parse_from_rfc3339(text);
-        at.unwrap_or_else(|e| panic!("{text}: {e}")).timestamp()
+        let at = text.parse::<Timestamp>();
+        at.unwrap_or_else(|e| panic!("{text}: {e}")).as_second()
     }
 
     /// Returns the next `count` scheduled times after `from`, formatted in UTC.
@@ -267,8 +267,8 @@ mod tests {
         let mut at = seconds(from);
         let next = || {
             at = expression.next_after(at).expect("there is always another");
-            let time = DateTime::from_timestamp(at, 0).expect("it is a time");
-            time.format("%m-%d %H:%M").to_string()
+            let time = civil_time(at).expect("it is a time");
+            time.strftime("%m-%d %H:%M").to_string()
         };
         std::iter::repeat_with(next).take(count).collect()
     }

@@ -198,10 +198,6 @@ fn uncompressed_digest(inner: &StoreInner, blob: &Digest) -> Result<Digest> {
 
 /// Returns the current time in RFC 3339 with nanoseconds, as Docker writes it.
 fn timestamp() -> String {
-    let since = SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default();
-    let seconds = i64::try_from(since.as_secs()).unwrap_or_default();
-    let time = chrono::DateTime::from_timestamp(seconds, since.subsec_nanos()).unwrap_or_default();
-    time.to_rfc3339_opts(chrono::SecondsFormat::Nanos, true)
+    let now = jiff::Timestamp::try_from(SystemTime::now()).unwrap_or_default();
+    format!("{now:.9}")
 }

@@ -3,7 +3,10 @@
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use chrono::{DateTime, FixedOffset, NaiveDate, NaiveTime, SecondsFormat, Utc};
+use jiff::civil::{DateTime, Time};
+use jiff::fmt::rfc2822;
+use jiff::fmt::temporal::Pieces;
+use jiff::tz::Offset;
 use skep_control::model::WallTime;
 
 use crate::units;
@@ -17,6 +20,7 @@ pub struct Timestamp {
 
 /// Go's zero time, the start of year 1, in Unix seconds.
 const GO_ZERO_TIME: i64 = -62_135_596_800;
+const START_OF_1970: DateTime = jiff::civil::datetime(1970, 1, 1, 0, 0, 0, 0);
 
 impl From<WallTime> for Timestamp {
     /// Converts "never" to Go's zero time, the start of year 1.
@@ -40,8 +44,8 @@ static NODE_AHEAD_SECONDS: AtomicI64 = AtomicI64::new(0);
 /// Takes the time of the node that has answered from an HTTP `Date`. A fleet without internet may be
 /// months behind this computer.
 pub fn follow_node_clock(date: &str) {
-    if let Ok(date) = DateTime::parse_from_rfc2822(date) {
-        let ahead = date.timestamp() - own_now().seconds;
+    if let Ok(date) = rfc2822::DateTimeParser::new().parse_timestamp(date) {
+        let ahead = date.as_second() - own_now().seconds;
         let ahead = if ahead.abs() < SKEW_SECONDS_MIN {
             0
         } else {
@@ -76,56 +80,37 @@ pub fn own_now() -> Timestamp {
     }
 }
 
+/// Returns the local zone's offset and name at a time in seconds since 1970.
+fn local_zone(seconds: i64) -> (Offset, String) {
+    crate::sys::local_zone(seconds).unwrap_or_else(|| (Offset::UTC, "UTC".to_owned()))
+}
+
+/// Returns the offset that applies when the zone's clocks show `shown`, which counts seconds from
+/// their start of 1970. `offset_at` takes Unix seconds.
+fn offset_when_showing(shown: i64, offset_at: impl Fn(i64) -> Offset) -> Offset {
+    // The first answer is for a time that is some hours off, and the clocks may change in between.
+    offset_at(shown - i64::from(offset_at(shown).seconds()))
+}
+
 impl Timestamp {
-    /// Parses RFC 3339. The zone, the time of day and the seconds are optional. Without a zone, the
-    /// time is local.
+    /// Parses RFC 3339. The zone, the time of day, the minutes and the seconds are optional. Without
+    /// a zone, the time is local.
     pub fn parse(text: &str) -> Option<Self> {
-        let (date, rest) = match text.split_once(['T', ' ']) {
-            Some((date, rest)) => (date, rest),
-            None => (text, ""),
-        };
-        let mut parts = date.splitn(3, '-');
-        let date = NaiveDate::from_ymd_opt(
-            parts.next()?.parse().ok()?,
-            parts.next()?.parse().ok()?,
-            parts.next()?.parse().ok()?,
-        )?;
-        let zone_at = rest.find(['Z', '+', '-']).unwrap_or(rest.len());
-        let (clock, zone) = rest.split_at(zone_at);
-        let mut parts = clock.trim().splitn(3, ':');
-        let mut number = || -> Option<u32> {
-            match parts.next() {
-                None | Some("") => Some(0),
-                Some(text) => text.split('.').next()?.parse().ok(),
-            }
-        };
-        let hour = number()?;
-        let minute = number()?;
-        let second = number()?;
-        let fraction = clock.split_once('.').map_or("", |(_, f)| f.trim());
-        let nanoseconds = format!("{:0<9}", fraction.get(..9).unwrap_or(fraction))
-            .parse()
-            .ok()?;
-        let clock_seconds = i64::from(hour) * 3600 + i64::from(minute) * 60 + i64::from(second);
-        let naive = date.and_time(NaiveTime::MIN).and_utc().timestamp() + clock_seconds;
-        let offset = match zone.as_bytes().first() {
-            Some(b'Z') => 0,
-            Some(sign) => {
-                let digits: String = zone[1..]
-                    .chars()
-                    .filter(char::is_ascii_digit)
-                    .take(4)
-                    .collect();
-                let number: i64 = digits.parse().ok()?;
-                let seconds = number / 100 * 3600 + number % 100 * 60;
-                if *sign == b'-' { -seconds } else { seconds }
-            }
-            None => crate::sys::local_zone(naive)
-                .map_or(0, |(offset, _)| offset.local_minus_utc().into()),
-        };
+        let pieces = Pieces::parse(text).ok()?;
+        // A zone's name, as in `[Europe/Berlin]`, would be ignored.
+        if pieces.time_zone_annotation().is_some() {
+            return None;
+        }
+        let time = pieces.time().unwrap_or(Time::midnight());
+        let whole_seconds = time.with().subsec_nanosecond(0).build().ok()?;
+        let shown = pieces.date().to_datetime(whole_seconds);
+        let shown = shown.duration_since(START_OF_1970).as_secs();
+        let offset = pieces
+            .to_numeric_offset()
+            .unwrap_or_else(|| offset_when_showing(shown, |seconds| local_zone(seconds).0));
         Some(Self {
-            seconds: naive - offset,
-            nanoseconds,
+            seconds: shown - i64::from(offset.seconds()),
+            nanoseconds: time.subsec_nanosecond().cast_unsigned(),
         })
     }
 
@@ -163,47 +148,44 @@ impl Timestamp {
         now.seconds - self.seconds - i64::from(now.nanoseconds < self.nanoseconds)
     }
 
-    /// Converts to a date in UTC. A timestamp beyond chrono's 262,000 years becomes 1970.
-    fn utc(self) -> DateTime<Utc> {
-        DateTime::from_timestamp(self.seconds, self.nanoseconds).unwrap_or_default()
-    }
-
-    /// Converts to local time. Also returns the zone's name.
-    fn local(self) -> (DateTime<FixedOffset>, String) {
-        match crate::sys::local_zone(self.seconds) {
-            Some((offset, name)) => (self.utc().with_timezone(&offset), name),
-            None => (self.utc().fixed_offset(), "UTC".to_owned()),
-        }
+    /// Converts to jiff's type. A time beyond its year 9999 becomes 1970.
+    fn utc(self) -> jiff::Timestamp {
+        jiff::Timestamp::new(self.seconds, self.nanoseconds.cast_signed()).unwrap_or_default()
     }
 
     /// Formats in local time as Go does: `2024-05-01 10:00:00 +0000 UTC`.
     pub fn format_go_local(self) -> String {
-        let (time, zone) = self.local();
-        format!("{} {zone}", time.format("%Y-%m-%d %H:%M:%S %z"))
+        let (offset, name) = local_zone(self.seconds);
+        let time = self.utc().to_zoned_datetime(offset.to_time_zone());
+        format!("{} {name}", time.strftime("%F %T %z"))
     }
 
     /// Formats in UTC as Go does: `2024-05-01 10:00:00.5 +0000 UTC`.
     pub fn format_go_utc(self) -> String {
-        let time = self.utc().format("%Y-%m-%d %H:%M:%S%.9f").to_string();
-        format!(
-            "{} +0000 UTC",
-            time.trim_end_matches('0').trim_end_matches('.')
-        )
+        self.utc().strftime("%F %T%.f +0000 UTC").to_string()
     }
 
     /// Formats as RFC 3339 in local time, with nine fractional digits.
     pub fn local_rfc3339_nanos(self) -> String {
-        self.local().0.to_rfc3339_opts(SecondsFormat::Nanos, true)
+        self.rfc3339(local_zone(self.seconds).0, 9)
     }
 
     /// Formats as RFC 3339 in local time, in whole seconds.
     pub fn local_rfc3339(self) -> String {
-        self.local().0.to_rfc3339_opts(SecondsFormat::Secs, true)
+        self.rfc3339(local_zone(self.seconds).0, 0)
+    }
+
+    fn rfc3339(self, offset: Offset, digits: usize) -> String {
+        if offset.is_zero() {
+            format!("{:.digits$}", self.utc())
+        } else {
+            format!("{:.digits$}", self.utc().display_with_offset(offset))
+        }
     }
 
     /// Formats in UTC in ANSI C style: `Fri May 30 12:07:14 2025`.
     pub fn ansi_c(self) -> String {
-        self.utc().format("%a %b %e %H:%M:%S %Y").to_string()
+        self.utc().strftime("%a %b %e %T %Y").to_string()
     }
 }
 
@@ -217,7 +199,45 @@ mod tests {
         assert_eq!(at("1970-01-01T00:00:01.5Z"), Some((1, 500_000_000)));
         assert_eq!(at("2024-02-29T12:00:00+02:00"), Some((1_709_200_800, 0)));
         assert_eq!(at("0001-01-01T00:00:00Z"), Some((-62_135_596_800, 0)));
+        assert_eq!(at("1969-12-31T23:59:59.25Z"), Some((-1, 250_000_000)));
+        assert_eq!(at("9999-12-31T23:59:59Z"), Some((253_402_300_799, 0)));
         assert_eq!(at("yesterday"), None);
+    }
+
+    #[test]
+    fn an_offset_without_minutes_counts_hours() {
+        for text in ["1970-01-01T02:00+01", "1970-01-01 02:00:00+0100"] {
+            assert_eq!(Timestamp::api_parameter(text).unwrap(), "3600.000000000");
+        }
+    }
+
+    #[test]
+    fn refuses_what_no_clock_shows() {
+        for text in [
+            "2024-05-01T25:61",
+            "2024-02-30",
+            "2024-05-01T10:00+99",
+            "2024-05-01T10:00Zulu",
+            "2024-05-01T10:00[Asia/Tokyo]",
+        ] {
+            assert!(Timestamp::api_parameter(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_local_time_may_lack_its_last_fields() {
+        let midnight = Timestamp::parse("2024-05-01T00:00:00").unwrap();
+        for text in ["2024-05-01", "2024-05-01T00", "2024-05-01 00:00"] {
+            assert_eq!(Timestamp::parse(text), Some(midnight), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_local_time_just_before_the_clocks_change_has_the_old_offset() {
+        // At 0, the clocks go from 10:00 to 11:00.
+        let offset_at = |seconds| Offset::constant(if seconds < 0 { 10 } else { 11 });
+        assert_eq!(offset_when_showing(9 * 3600, offset_at), offset_at(-1));
+        assert_eq!(offset_when_showing(12 * 3600, offset_at), offset_at(0));
     }
 
     #[test]
@@ -228,6 +248,11 @@ mod tests {
         };
         assert_eq!(m.ansi_c(), "Fri May 30 12:07:14 2025");
         assert_eq!(m.format_go_utc(), "2025-05-30 12:07:14.12 +0000 UTC");
+        assert_eq!(m.rfc3339(Offset::UTC, 0), "2025-05-30T12:07:14Z");
+        assert_eq!(
+            m.rfc3339(Offset::constant(2), 9),
+            "2025-05-30T14:07:14.120000000+02:00"
+        );
         let zero = Timestamp::parse("0001-01-01T00:00:00Z").unwrap();
         assert_eq!(zero.ansi_c(), "Mon Jan  1 00:00:00 0001");
         assert_eq!(zero.format_go_utc(), "0001-01-01 00:00:00 +0000 UTC");

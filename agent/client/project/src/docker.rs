@@ -1,6 +1,6 @@
 //! What the pipeline needs of this computer's Docker.
 
-use chrono::{DateTime, FixedOffset};
+use jiff::Timestamp;
 use serde::Deserialize;
 use skep_console::exit::CliResult;
 use skep_images::Platform;
@@ -54,21 +54,15 @@ struct Metadata {
 
 impl DockerImage {
     /// Returns when it last got a name. A build from the cache leaves `created` in the past.
-    pub(crate) fn tagged_at(&self) -> Option<DateTime<FixedOffset>> {
+    pub(crate) fn tagged_at(&self) -> Option<Timestamp> {
         let times = [&self.metadata.last_tag_time, &self.created].into_iter();
-        times
-            .filter_map(|time| DateTime::parse_from_rfc3339(time).ok())
-            .max()
+        times.filter_map(|time| time.parse().ok()).max()
     }
 
     /// Returns true if it has the files and the date of `variant`. containerd's store does not show
     /// the digest of an image's config, which would tell for sure.
     pub(crate) fn looks_like(&self, variant: &ImageVariant) -> bool {
-        let seconds = |time: &str| {
-            DateTime::parse_from_rfc3339(time)
-                .ok()
-                .map(|time| time.timestamp())
-        };
+        let seconds = |time: &str| time.parse().ok().map(Timestamp::as_second);
         let layers = variant.diff_ids.iter().map(ToString::to_string);
         layers.eq(self.root_fs.layers.iter().cloned())
             && seconds(&self.created) == variant.created.as_deref().and_then(seconds)

@@ -9,7 +9,7 @@ use crate::build::{self, BuildPolicy, ResultTags};
 use crate::docker::{Docker, DockerImage};
 use crate::incomplete::complete;
 use crate::{Project, Selected};
-use chrono::DateTime;
+use jiff::Timestamp;
 use skep_console::exit::{CliResult, Exit, warn};
 use skep_control::labels::UPDATE_LABEL;
 use skep_images::bundle::{ImageVariant, Source};
@@ -534,7 +534,7 @@ impl Chooser<'_> {
 
     /// Returns true if Docker's image is known to have been built later than the swarm's.
     fn is_newer(&self, image: &str, variants: &Variants, digest: Digest) -> CliResult<bool> {
-        let instant = |text: &str| DateTime::parse_from_rfc3339(text).ok();
+        let instant = |text: &str| text.parse::<Timestamp>().ok();
         let theirs = self.fleet.variants_of(image, digest)?.into_iter();
         let theirs = theirs
             .filter_map(|variant| instant(&variant.created?))

@@ -77,20 +77,20 @@ pub fn set(run_dir: &Path, time: WallTime) -> Result<()> {
 }
 
 fn set_rtc(time: WallTime) -> std::io::Result<()> {
-    use chrono::{Datelike as _, Timelike as _};
     /// `RTC_SET_TIME`, whose `struct rtc_time` is the first nine fields of `struct tm`.
     const SET_TIME: rustix::ioctl::Opcode = rustix::ioctl::opcode::write::<[i32; 9]>(b'p', 0x0a);
     let device = std::fs::File::open(RTC_DEVICE)?;
-    let utc = chrono::DateTime::from_timestamp(time.seconds(), 0).unwrap_or_default();
+    let utc = jiff::tz::Offset::UTC.to_datetime(time.timestamp());
     let [second, minute, hour, day, month] = [
         utc.second(),
         utc.minute(),
         utc.hour(),
         utc.day(),
-        utc.month0(),
+        utc.month() - 1,
     ]
-    .map(u32::cast_signed);
-    let fields = [second, minute, hour, day, month, utc.year() - 1900, 0, 0, 0];
+    .map(i32::from);
+    let year = i32::from(utc.year()) - 1900;
+    let fields = [second, minute, hour, day, month, year, 0, 0, 0];
     // SAFETY: the opcode reads exactly these nine integers.
     unsafe { rustix::ioctl::ioctl(device, rustix::ioctl::Setter::<SET_TIME, _>::new(fields)) }?;
     Ok(())

@@ -5,7 +5,7 @@
 //! numbers of 1.1.
 
 use super::node::Value;
-use chrono::NaiveDate;
+use jiff::civil::Date;
 
 /// Returns the typed value of an unquoted scalar.
 pub(super) fn parse_plain(text: &str) -> Value {
@@ -89,7 +89,7 @@ fn is_date(text: &str) -> bool {
     if parts.next().is_some() {
         return false;
     }
-    let is_day = NaiveDate::from_ymd_opt(year as i32, month, day).is_some();
+    let is_day = Date::new(year as i16, month as i8, day as i8).is_ok();
     is_day && time.is_none_or(|(separator, time)| is_time(time, separator != " "))
 }
 

@@ -1,6 +1,7 @@
 //! Time types. This module never reads a clock: the caller passes the time in.
 
-use chrono::{DateTime, SecondsFormat, Utc};
+use jiff::fmt::temporal::Pieces;
+use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use std::fmt;
 
@@ -45,6 +46,12 @@ impl WallTime {
     pub fn seconds(self) -> i64 {
         self.0.div_euclid(SECOND)
     }
+
+    /// Converts to jiff's type, in which "never" is the start of 1970.
+    pub fn timestamp(self) -> Timestamp {
+        // jiff's range of 20,000 years covers the 585 years of this type.
+        Timestamp::from_duration(SignedDuration::from_nanos(self.0)).unwrap_or_default()
+    }
 }
 
 impl fmt::Display for WallTime {
@@ -52,8 +59,7 @@ impl fmt::Display for WallTime {
         if self.is_never() {
             return f.write_str("0001-01-01T00:00:00Z");
         }
-        let time = DateTime::<Utc>::from_timestamp_nanos(self.0);
-        f.write_str(&time.to_rfc3339_opts(SecondsFormat::Nanos, true))
+        write!(f, "{:.9}", self.timestamp())
     }
 }
 
@@ -76,8 +82,15 @@ impl<'de> Deserialize<'de> for WallTime {
         if text.is_empty() || text.starts_with("0001-01-01") {
             return Ok(Self::NEVER);
         }
-        let time = DateTime::parse_from_rfc3339(&text).map_err(D::Error::custom)?;
-        Ok(Self(time.timestamp_nanos_opt().unwrap_or(0)))
+        let pieces = Pieces::parse(&text).map_err(D::Error::custom)?;
+        let (Some(time), Some(offset)) = (pieces.time(), pieces.to_numeric_offset()) else {
+            let message = format!("{text:?} needs a time and a zone, as in 2023-11-14T22:13:20Z");
+            return Err(D::Error::custom(message));
+        };
+        // A time outside this type's range, such as the end of the year 9999, stands for "never".
+        let time = offset.to_timestamp(pieces.date().to_datetime(time)).ok();
+        let nanos = time.and_then(|time| i64::try_from(time.as_nanosecond()).ok());
+        Ok(nanos.map_or(Self::NEVER, Self))
     }
 }
 
@@ -92,5 +105,22 @@ mod tests {
             "2023-11-14T22:13:20.000000001Z"
         );
         assert_eq!(WallTime::NEVER.to_string(), "0001-01-01T00:00:00Z");
+        assert_eq!(WallTime(-1).to_string(), "1969-12-31T23:59:59.999999999Z");
+        assert_eq!(
+            WallTime(SECOND).to_string(),
+            "1970-01-01T00:00:01.000000000Z"
+        );
+    }
+
+    #[test]
+    fn json_needs_a_zone_and_may_be_out_of_range() {
+        let read = |text: &str| serde_json::from_value::<WallTime>(text.into()).ok();
+        assert_eq!(
+            read("1970-01-01T01:00:01.5+01:00"),
+            Some(WallTime(1_500_000_000))
+        );
+        assert_eq!(read("9999-12-31T23:59:59Z"), Some(WallTime::NEVER));
+        assert_eq!(read("2023-11-14T22:13:20"), None);
+        assert_eq!(read("2023-11-14"), None);
     }
 }

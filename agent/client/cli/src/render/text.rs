@@ -15,7 +15,7 @@ pub(crate) fn capitalised(text: &str) -> String {
 
 /// Returns the seconds since `time`, or 0 if it is unset.
 pub(crate) fn age_seconds(time: WallTime) -> i64 {
-    let timestamp = Timestamp::parse(&time.to_string()).filter(|_| !time.is_never());
+    let timestamp = (!time.is_never()).then(|| Timestamp::from(time));
     timestamp.map_or(0, Timestamp::age_seconds)
 }
 

@@ -3,8 +3,9 @@
 
 use super::gelf::Gelf;
 use super::line::Line;
+use jiff::tz::Offset;
 use serde::{Deserialize, Serialize};
-use skep_control::model::{SECOND, WallTime};
+use skep_control::model::WallTime;
 use std::fmt::Write as _;
 
 /// The output format of a log line.
@@ -71,28 +72,25 @@ impl Syslog {
             .replace(|c: char| c.is_control() || has_fields && c == ' ', "_");
         let host = self.hostname.replace(char::is_control, "_");
         let pid = std::process::id();
-        let local_time = WallTime(
-            line.time
-                .saturating_add(i64::from(self.utc_offset) * SECOND),
-        );
-        // 2023-11-14T22:13:20.000000001Z
-        let time = local_time.to_string();
+        let offset = Offset::from_seconds(self.utc_offset).unwrap_or(Offset::UTC);
+        let time = WallTime(line.time).timestamp();
+        let rfc3164_time = || offset.to_datetime(time).strftime("%b %e %T");
         let head = match self.format {
-            SyslogFormat::Local => {
-                format!("<{priority}>{} {tag}[{pid}]: ", rfc3164_timestamp(&time))
+            SyslogFormat::Local => format!("<{priority}>{} {tag}[{pid}]: ", rfc3164_time()),
+            SyslogFormat::Rfc3164 => {
+                format!("<{priority}>{} {host} {tag}[{pid}]: ", rfc3164_time())
             }
-            SyslogFormat::Rfc3164 => format!(
-                "<{priority}>{} {host} {tag}[{pid}]: ",
-                rfc3164_timestamp(&time)
-            ),
             SyslogFormat::Rfc5424 | SyslogFormat::Rfc5424Micro => {
                 let digits = match self.format {
-                    SyslogFormat::Rfc5424 => 19,
-                    _ => 26,
+                    SyslogFormat::Rfc5424 => 0,
+                    _ => 6,
                 };
-                let time = time.get(..digits).unwrap_or_default();
-                let zone = format_utc_offset(self.utc_offset);
-                format!("<{priority}>1 {time}{zone} {host} {tag} {pid} {tag} - ")
+                let time = if offset.is_zero() {
+                    format!("{time:.digits$}")
+                } else {
+                    format!("{:.digits$}", time.display_with_offset(offset))
+                };
+                format!("<{priority}>1 {time} {host} {tag} {pid} {tag} - ")
             }
         };
         let mut message = head.into_bytes();
@@ -105,27 +103,6 @@ impl Syslog {
         }
         message
     }
-}
-
-/// Formats a timestamp as `Nov 14 22:13:20`, with the day padded to two characters.
-fn rfc3164_timestamp(time: &str) -> String {
-    const MONTHS: [&str; 12] = [
-        "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
-    ];
-    let part = |from: usize, to: usize| time.get(from..to).unwrap_or_default();
-    let month = part(5, 7).parse::<usize>().unwrap_or(1);
-    let month = MONTHS.get(month.wrapping_sub(1)).unwrap_or(&"Jan");
-    let day = part(8, 10).trim_start_matches('0');
-    format!("{month} {day:>2} {}", part(11, 19))
-}
-
-fn format_utc_offset(offset: i32) -> String {
-    if offset == 0 {
-        return "Z".to_owned();
-    }
-    let sign = if offset < 0 { '-' } else { '+' };
-    let minutes = offset.unsigned_abs() / 60;
-    format!("{sign}{:02}:{:02}", minutes / 60, minutes % 60)
 }
 
 fn journald_message(fields: &[(String, String)], line: &Line<'_>) -> Vec<u8> {

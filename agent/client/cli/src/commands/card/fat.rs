@@ -1,7 +1,6 @@
 //! Reads and writes the files of an image's FAT partition.
 
 use super::partitions::Partition;
-use chrono::{Datelike, Timelike};
 use fatfs::{FileSystem, FsOptions};
 use std::cell::Cell;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};

@@ -2,7 +2,6 @@
 //! local image. Its format is `doc/json-schema/os-list-schema.json` in Imager's source.
 
 use super::system::System;
-use chrono::Datelike;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use serde::Serialize;
 use skep_images::release::Arch;
@@ -102,10 +101,6 @@ pub(super) fn manifest(
     let path = std::path::absolute(image)?;
     let url = skep_console::sys::url_path(&path);
     let url = percent_encode(&url, ESCAPED_IN_URL);
-    let today = super::now();
-    let year = today.year();
-    let month = today.month();
-    let day = today.day();
     let manifest = Manifest {
         imager: Imager {
             devices: [Device {
@@ -122,7 +117,7 @@ pub(super) fn manifest(
             description: format!("Installs skep ({}) at its first boot", system.arch),
             icon: "",
             url: format!("file://{url}"),
-            release_date: format!("{year:04}-{month:02}-{day:02}"),
+            release_date: super::now().date().to_string(),
             extract_size: size,
             extract_sha256: sha256,
             image_download_size: size,

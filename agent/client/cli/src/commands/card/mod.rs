@@ -30,7 +30,6 @@ use skep_images::release::Arch;
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
 use system::System;
 
 pub(super) const COMMAND: Command = Command::new(
@@ -245,9 +244,9 @@ fn progress(step: &'static str, total_bytes: u64) -> ProgressBar {
     bar.with_message(step)
 }
 
-fn now() -> chrono::DateTime<chrono::Utc> {
-    let seconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    chrono::DateTime::from_timestamp(seconds as i64, 0).unwrap_or_default()
+/// Returns the date and time in UTC.
+fn now() -> jiff::civil::DateTime {
+    jiff::tz::Offset::UTC.to_datetime(jiff::Timestamp::now())
 }
 
 /// Names the file that an error is about.

@@ -131,7 +131,8 @@ fn row(site: &Site<'_>, survey: &Survey<'_>) -> Value {
         .member
         .heard
         .as_ref()
-        .and_then(|heard| chrono::DateTime::from_timestamp(heard.at, 0));
+        .and_then(|heard| jiff::Timestamp::from_second(heard.at).ok())
+        .map(|at| at.display_with_offset(jiff::tz::Offset::UTC).to_string());
     let message = printable(&site.message());
     let critical = conditions
         .iter()
@@ -163,10 +164,7 @@ fn row(site: &Site<'_>, survey: &Survey<'_>) -> Value {
             ),
         )
         .with("LastReport", last_report(site, survey.now()))
-        .with(
-            "ReportedAt",
-            at.map(|at| at.to_rfc3339()).unwrap_or_default(),
-        )
+        .with("ReportedAt", at.unwrap_or_default())
         .with(
             "Summary",
             ellipsis(&clean_name(summary.trim_end()), SUMMARY_WIDTH),

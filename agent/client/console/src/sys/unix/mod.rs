@@ -8,7 +8,7 @@ pub use socket::*;
 pub use std::os::unix::fs::FileExt;
 pub use terminal::*;
 
-use chrono::FixedOffset;
+use jiff::tz::Offset;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
@@ -36,8 +36,8 @@ pub fn url_path(path: &Path) -> Vec<u8> {
 }
 
 /// Returns the local zone's UTC offset and name at a time in seconds since 1970. It uses the C
-/// library, because chrono does not know the name.
-pub fn local_zone(seconds: i64) -> Option<(FixedOffset, String)> {
+/// library, because jiff would list the whole time zone database first.
+pub fn local_zone(seconds: i64) -> Option<(Offset, String)> {
     // The type is inferred because `time_t` is about to change for musl.
     let seconds = seconds as _;
     // SAFETY: all-zero is a valid `tm`: integers and a null name.
@@ -56,5 +56,5 @@ pub fn local_zone(seconds: i64) -> Option<(FixedOffset, String)> {
             .to_string_lossy()
             .into_owned()
     };
-    Some((FixedOffset::east_opt(tm.tm_gmtoff as i32)?, name))
+    Some((Offset::from_seconds(tm.tm_gmtoff as i32).ok()?, name))
 }

@@ -9,7 +9,7 @@ pub use pipe::*;
 pub use socket::*;
 pub use terminal::*;
 
-use chrono::FixedOffset;
+use jiff::tz::Offset;
 use skep_base::files::{check, wide};
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
@@ -68,7 +68,7 @@ pub fn url_path(path: &Path) -> Vec<u8> {
 }
 
 /// Windows has no abbreviations for its zones, so the name is the offset.
-pub fn local_zone(seconds: i64) -> Option<(FixedOffset, String)> {
+pub fn local_zone(seconds: i64) -> Option<(Offset, String)> {
     let ticks = seconds
         .checked_add(SECONDS_BEFORE_1970)?
         .checked_mul(TICKS_PER_SECOND)?;
@@ -82,6 +82,7 @@ pub fn local_zone(seconds: i64) -> Option<(FixedOffset, String)> {
             && SystemTimeToFileTime(&local, (&raw mut local_ticks).cast()) != 0
     };
     let east = is_converted.then(|| (local_ticks - ticks) / TICKS_PER_SECOND)?;
-    let offset = FixedOffset::east_opt(east as i32)?;
-    Some((offset, offset.to_string().replace(':', "")))
+    let offset = Offset::from_seconds(east as i32).ok()?;
+    let any_time = jiff::Timestamp::UNIX_EPOCH.to_zoned_datetime(offset.to_time_zone());
+    Some((offset, any_time.strftime("%z").to_string()))
 }
