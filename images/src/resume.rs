@@ -4,13 +4,14 @@
 use crate::error::{Error, Kind, Result};
 use crate::limits::COPY_BUFFER_BYTES;
 use crate::oci::manifest::Descriptor;
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use std::io::{self, Read};
 use std::time::Duration;
 
-/// Number of consecutive attempts without progress after which a download fails.
-const ATTEMPTS_MAX: u32 = 5;
-/// Delay before the first retry. It doubles with each further retry.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The pauses between attempts. A download fails after five in a row without progress.
+const RETRIES: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(500))
+    .with_max_times(4);
 
 /// Opens the remote blob at the given byte offset.
 pub(crate) type OpenAt<'a> = dyn FnMut(u64) -> Result<Box<dyn Read>> + 'a;
@@ -32,26 +33,25 @@ pub(crate) fn download(
     open: &mut OpenAt<'_>,
     on_progress: &mut OnProgress<'_>,
 ) -> Result<()> {
-    let mut attempts = 0;
+    let mut pauses = RETRIES.build();
     while sink.count() < desc.size {
         let before = sink.count();
         let result =
             open(before).and_then(|mut reader| append(sink, desc.size, &mut *reader, on_progress));
         if sink.count() > before {
-            attempts = 0;
+            pauses = RETRIES.build();
         }
         let error = match result {
             Ok(()) if sink.count() == desc.size => break,
             Ok(()) => Error::internal("unexpected EOF"),
             Err(error) => error,
         };
-        attempts += 1;
         // Retry only transient errors. A rejection would just be repeated.
-        if error.kind != Kind::Internal || attempts == ATTEMPTS_MAX {
+        let Some(pause) = pauses.next().filter(|_| error.kind == Kind::Internal) else {
             return Err(error);
-        }
+        };
         log::info!("failed to download blob {}: {error}; retrying", desc.digest);
-        std::thread::sleep(RETRY_DELAY * 2_u32.pow(attempts - 1));
+        std::thread::sleep(pause);
     }
     Ok(())
 }

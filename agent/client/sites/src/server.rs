@@ -100,7 +100,7 @@ impl Server {
         &self,
         request: impl Fn(&FileServer) -> Result<T, FileError>,
     ) -> Result<T, FileError> {
-        let mut pause = PAUSE_MIN;
+        let mut pauses = skep_base::backoff::Backoff::new(PAUSE_MIN, PAUSE_MAX);
         let mut may_reconnect = true;
         loop {
             self.backoff.wait();
@@ -120,8 +120,7 @@ impl Server {
                             )))
                         });
                     }
-                    std::thread::sleep(pause);
-                    pause = PAUSE_MAX.min(pause * 2);
+                    std::thread::sleep(pauses.next_pause());
                 }
                 Ok(_) | Err(FileError::NotFound(_) | FileError::Refused(_)) => {
                     self.backoff.state().outage_since = None;

@@ -6,12 +6,12 @@
 use crate::directory::{Directory, failed, write_private};
 use crate::server::Server;
 use crate::unseen::Unseen;
+use backon::{BackoffBuilder as _, ConstantBuilder};
 use skep_base::disk::Durability;
 use skep_channel::{Revisions, SharedKey};
 use skep_console::exit::{self, CliResult, Exit};
 use skep_control::sites::Roster;
 use std::fs;
-use std::hash::{BuildHasher as _, RandomState};
 use std::path::Path;
 use std::time::Duration;
 
@@ -22,10 +22,12 @@ pub(crate) const SHARED_FORMAT: u32 = 2;
 /// drop the pins, and seal the orders with the keys that the former colleague has.
 pub(crate) const REKEYED_FORMAT: u32 = 3;
 const REKEYED_KEY_FORMAT: u32 = 2;
-/// How often a command starts again after another has overtaken it.
-const TRIES_MAX: usize = 20;
-/// The longest pause before it does so, in ms. A random one keeps the two from meeting again.
-const PAUSE_MS_MAX: u64 = 500;
+/// The pauses before a command starts again after another has overtaken it. Their jitter keeps the
+/// two from meeting again.
+const RESTARTS: ConstantBuilder = ConstantBuilder::new()
+    .with_delay(Duration::from_millis(400))
+    .with_jitter()
+    .with_max_times(20);
 /// The most moves of the channel that one command follows.
 const MOVES_MAX: usize = 8;
 
@@ -84,7 +86,7 @@ pub(crate) fn change_with_upload<T>(
     mut work: impl FnMut(&mut Directory) -> CliResult<T>,
 ) -> CliResult<T> {
     let mut overtaken_at = None;
-    for attempt in 0..TRIES_MAX {
+    for pause in RESTARTS.build() {
         let mut directory = Directory::open_for_upload(dir, upload)?;
         let revision = directory.roster.revision();
         let count = directory.roster.count_of_changes;
@@ -105,8 +107,7 @@ pub(crate) fn change_with_upload<T>(
             result => return result,
         }
         exit::warn("Another command has changed the roster meanwhile, so this one starts again.");
-        let pause_ms = RandomState::new().hash_one(attempt) % PAUSE_MS_MAX;
-        std::thread::sleep(Duration::from_millis(pause_ms));
+        std::thread::sleep(pause);
     }
     Err(Exit::failure(
         "the server has a newer roster than it gives, so nothing was changed: try again, and run \

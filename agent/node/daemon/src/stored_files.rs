@@ -7,6 +7,7 @@
 use super::engine_handle::EngineHandle;
 use super::secrets::SecretTransfer;
 use super::swarm::Swarm;
+use skep_base::backoff::Backoff;
 use skep_base::clock::with_timeout;
 use skep_base::damage;
 use skep_base::disk::{self, Durability};
@@ -135,8 +136,9 @@ impl StoredFiles {
     /// Keeps exactly the files that the engine names, also for tasks that run already. Never returns.
     pub(super) async fn keep(self: Arc<Self>) {
         let engine = &self.engine;
-        let mut delay = RETRY_DELAY_MIN;
+        let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         loop {
+            let delay = backoff.next_pause();
             let wanted = engine.view(|view| view.stored_files().clone()).await;
             let mut is_done = self.prune().await;
             let mut can_fetch = !self.swarm.has_autolock();
@@ -154,10 +156,9 @@ impl StoredFiles {
             if is_done {
                 changed.await;
             } else if with_timeout(delay, changed).await.is_none() {
-                delay = RETRY_DELAY_MAX.min(delay * 2);
                 continue;
             }
-            delay = RETRY_DELAY_MIN;
+            backoff.reset();
         }
     }
 }

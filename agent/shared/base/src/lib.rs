@@ -9,6 +9,7 @@
 //! | Network | [`tls`]: the API over TCP, log servers; [`resolver`], [`mdns`]: host names; [`datagram`]: replies on a wildcard socket; [`vxlan_probe`]: tests the data path |
 //! | Host probes | [`clock`], [`interfaces`], [`floating`], [`kernel`], [`machine`], [`mount_check`], [`wifi`] |
 
+pub mod backoff;
 #[cfg(target_os = "linux")]
 pub mod boot_loop;
 #[cfg(target_os = "linux")]

@@ -4,6 +4,7 @@ use crate::dial::{self, Link, SILENT};
 use crate::lan::Lan;
 use crate::{KeyFile, spawn, with_port};
 use serde::{Deserialize, Serialize};
+use skep_base::backoff::Backoff;
 use skep_base::clock::with_timeout;
 use smol::Timer;
 use smol::channel::{Sender, bounded};
@@ -109,7 +110,7 @@ pub(crate) async fn find(key: &KeyFile, memory: &Memory, patience: Duration) -> 
     let lan = Lan::open();
     let mut deadline = Instant::now() + patience;
     let mut round = Instant::now();
-    let mut pause = ROUND_MIN;
+    let mut backoff = Backoff::new(ROUND_MIN, ROUND_MAX);
     if let Some(last) = memory.addresses.first() {
         search.add(*last);
         round += HEAD_START;
@@ -123,12 +124,12 @@ pub(crate) async fn find(key: &KeyFile, memory: &Memory, patience: Duration) -> 
         let queued = async { next_step.recv().await.unwrap_or(Step::Round) };
         match or(queued, or(timer, async { Step::Found(lan.next().await) })).await {
             Step::Round => {
+                let pause = backoff.next_pause();
                 if pause == ROUND_MIN {
                     search.add_known(key)?;
                 }
                 search.has_asked |= lan.ask();
                 round = Instant::now() + pause;
-                pause = (pause * 2).min(ROUND_MAX);
             }
             Step::Found(addr) => search.add(addr),
             Step::Dialled(addr, Err(error)) => search.fail(addr, error.to_string()),

@@ -1,5 +1,6 @@
 //! The files of a destination on a WebDAV server or in a bucket.
 
+use backon::BlockingRetryable as _;
 use skep_backup::destination::{Files, read_file};
 use skep_control::model::nightly::BACKUPS_DIR;
 use skep_http::{FileError, FileServer};
@@ -32,23 +33,21 @@ impl Server {
     ) -> io::Result<T> {
         let files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
         let path = format!("{BACKUPS_DIR}/{name}");
-        let mut pauses = RETRY_PAUSES.into_iter();
-        loop {
-            match (send(&files, &path), pauses.next()) {
-                (
-                    Err(FileError::Unreachable(_) | FileError::Unavailable(_) | FileError::Busy(_)),
-                    Some(pause),
-                ) => std::thread::sleep(pause),
-                (Err(FileError::Unauthorized(reason)), _) => {
-                    return Err(io::Error::other(format!(
-                        "{reason}: give its user and password, as in https://USER:PASSWORD@HOST/PATH"
-                    )));
-                }
-                (result, _) => {
-                    return result.map_err(|error| io::Error::other(error.into_message()));
-                }
-            }
-        }
+        let may_pass = |error: &FileError| {
+            matches!(
+                error,
+                FileError::Unreachable(_) | FileError::Unavailable(_) | FileError::Busy(_)
+            )
+        };
+        let sent = (|| send(&files, &path))
+            .retry(RETRY_PAUSES.into_iter())
+            .when(may_pass);
+        sent.call().map_err(|error| match error {
+            FileError::Unauthorized(reason) => io::Error::other(format!(
+                "{reason}: give its user and password, as in https://USER:PASSWORD@HOST/PATH"
+            )),
+            error => io::Error::other(error.into_message()),
+        })
     }
 }
 

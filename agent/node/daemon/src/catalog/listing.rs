@@ -5,6 +5,7 @@
 use super::{Sources, store};
 use crate::stored_files::LISTING;
 use serde::{Deserialize, Serialize};
+use skep_base::backoff::Backoff;
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Result};
 use skep_base::threads::{Task, spawn};
@@ -33,7 +34,9 @@ pub(super) struct ListingCache {
     fetch: Option<Task<Result<Stamped>>>,
     /// The number of fetches that have ended.
     fetches: u64,
+    /// The delay before the next fetch.
     delay: Duration,
+    backoff: Backoff,
 }
 
 impl ListingCache {
@@ -53,6 +56,7 @@ impl ListingCache {
             fetch: None,
             fetches: 0,
             delay: Duration::ZERO,
+            backoff: Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX),
         }
     }
 
@@ -72,10 +76,15 @@ impl ListingCache {
     /// Starts a fetch if one `is_needed` and none is under way.
     pub(super) fn fetch_if(&mut self, sources: &Arc<Sources>, is_needed: bool) {
         if !is_needed {
-            self.delay = Duration::ZERO;
+            self.reset_delay();
         } else if self.fetch.is_none() {
             self.fetch = Some(spawn(fetch(sources.clone(), self.delay)));
         }
+    }
+
+    fn reset_delay(&mut self) {
+        self.delay = Duration::ZERO;
+        self.backoff.reset();
     }
 
     /// Resolves when a fetch has ended. May be cancelled.
@@ -86,13 +95,13 @@ impl ListingCache {
         let fetched = fetch.await;
         self.fetch = None;
         self.fetches += 1;
-        let delay = (self.delay * 2).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        let delay = self.backoff.next_pause();
         let has_reached_max = delay == RETRY_DELAY_MAX && self.delay < delay;
         self.delay = delay;
         match fetched {
             Ok(new) => {
                 if new.stamp != self.held.stamp {
-                    self.delay = Duration::ZERO;
+                    self.reset_delay();
                 }
                 self.held = new;
             }

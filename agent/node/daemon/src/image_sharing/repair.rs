@@ -5,6 +5,7 @@
 //! verified when a task of it fails, or when it cannot be read for another node.
 
 use super::ImageSharing;
+use skep_base::backoff::Backoff;
 use skep_base::damage;
 use skep_base::error::Result;
 use skep_base::mutex::lock;
@@ -164,21 +165,19 @@ impl ImageSharing {
     /// Never returns.
     async fn repair_images(self) {
         let found = &self.shared.repairs.found.1;
-        let mut delay = POLL_INTERVAL;
+        let mut backoff = Backoff::new(POLL_INTERVAL, RETRY_DELAY_MAX);
         loop {
             let is_needed = !self.shared.store.damaged().is_empty();
             let is_news = if is_needed {
-                skep_base::clock::with_timeout(delay, found.recv())
+                skep_base::clock::with_timeout(backoff.next_pause(), found.recv())
                     .await
                     .is_some()
             } else {
                 found.recv().await.is_ok()
             };
-            delay = if is_news {
-                POLL_INTERVAL
-            } else {
-                (delay * 2).min(RETRY_DELAY_MAX)
-            };
+            if is_news {
+                backoff.reset();
+            }
             for (target, damage) in self.shared.store.damaged() {
                 for platform in damage.platforms {
                     if let Err(error) = self.repair(target, platform).await {

@@ -16,6 +16,7 @@ mod servers;
 
 use crate::host::sharing::Sharing;
 use crate::upgrade::{self, Upgrader};
+use backon::{BlockingRetryable as _, ConstantBuilder};
 use skep_base::error::{Kind, Result};
 use skep_base::mutex::lock;
 use skep_base::threads::spawn;
@@ -30,9 +31,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-/// Attempts to fetch the packages. The managers that have them may be rebooting.
-const FETCH_ATTEMPTS_MAX: u32 = 6;
-const FETCH_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The pauses between the six attempts to fetch the packages. The managers that have them may be
+/// rebooting.
+const FETCH_RETRIES: ConstantBuilder = ConstantBuilder::new()
+    .with_delay(Duration::from_secs(5))
+    .with_max_times(5);
 
 /// Starts a reboot as `node reboot --force` does. Blocks.
 pub(crate) type Reboot = Box<dyn Fn() -> Result<()> + Send + Sync>;
@@ -94,19 +97,15 @@ fn count(counter: &AtomicU64) {
 
 impl skep_os::Agent for System {
     fn fetch(&self, archive: &ReleaseArchive) -> Result<Box<dyn Read>, String> {
-        let mut attempts = 1;
-        loop {
-            match block_on(upgrade::fetch_archive(&self.upgrader, archive)) {
-                // An open file outlasts the blob's removal from the store.
-                Ok(blob) => return Ok(Box::new(blob.open().map_err(|error| error.message)?)),
-                Err(error) if error.kind == Kind::Unavailable && attempts < FETCH_ATTEMPTS_MAX => {
-                    log::warn!("fetching the packages: {error}; trying again");
-                }
-                Err(error) => return Err(format!("the packages have not arrived: {error}")),
-            }
-            attempts += 1;
-            std::thread::sleep(FETCH_RETRY_DELAY);
-        }
+        let fetch = || block_on(upgrade::fetch_archive(&self.upgrader, archive));
+        let blob = fetch
+            .retry(FETCH_RETRIES)
+            .when(|error| error.kind == Kind::Unavailable)
+            .notify(|error, _| log::warn!("fetching the packages: {error}; trying again"))
+            .call()
+            .map_err(|error| format!("the packages have not arrived: {error}"))?;
+        // An open file outlasts the blob's removal from the store.
+        Ok(Box::new(blob.open().map_err(|error| error.message)?))
     }
 
     fn proof(&self, is_from_network: bool) -> Option<Proof> {

@@ -8,6 +8,7 @@ use super::record::{Founded, Record, Stage};
 use super::second_founder::is_in;
 use super::{Agent, Shared};
 use crate::bundles::{self, LocalApi, Rollout, file_name};
+use backon::{ExponentialBuilder, Retryable as _};
 use skep_backend::Leadership;
 use skep_base::disk;
 use skep_base::error::{Error, Result};
@@ -27,10 +28,11 @@ const QUIET_TIME: Duration = Duration::from_secs(3);
 const QUIET_WAIT_MAX: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const ROLLOUT_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Attempts for one bundle. A change of leader fails one.
-const ATTEMPTS_MAX: u32 = 4;
-/// The pause after the first failed attempt. It doubles.
-const PAUSE_MIN: Duration = Duration::from_secs(2);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The pauses between the four attempts for one bundle. A change of leader fails one.
+const RETRIES: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_secs(2))
+    .with_max_times(3);
 
 /// Deploys the bundles that are left, and reports those that fail.
 pub(super) async fn run(shared: &Shared, flags: &Flags, agent: &Agent) {
@@ -86,25 +88,17 @@ async fn report_rollouts(shared: &Shared, agent: &Agent, failures: &[String]) {
 /// Stores the passphrase in the swarm, for the secrets of later bundles.
 async fn keep_passphrase(agent: &Agent, passphrase: &str) -> Result<()> {
     let passphrase = BundlePassphrase::from(passphrase.trim().to_owned());
-    let mut failed = 0;
-    loop {
-        if agent
+    let keep = || async {
+        let is_kept = agent
             .engine
-            .view(|view| view.state().record_version::<BundlePassphrase>("") > 0)
-            .await
-        {
+            .view(|view| view.state().record_version::<BundlePassphrase>("") > 0);
+        if is_kept.await {
             return Ok(());
         }
-        let outcome = agent
-            .stacks
-            .change(StackRequest::KeepPassphrase(passphrase.clone()))
-            .await;
-        if outcome.is_ok() || failed + 1 == ATTEMPTS_MAX {
-            return outcome.map(drop);
-        }
-        Timer::after(PAUSE_MIN * (1 << failed)).await;
-        failed += 1;
-    }
+        let request = StackRequest::KeepPassphrase(passphrase.clone());
+        agent.stacks.change(request).await.map(drop)
+    };
+    keep.retry(RETRIES).sleep(Timer::after).await
 }
 
 async fn deploy_all(
@@ -186,23 +180,16 @@ async fn deploy(
     bundle: &Path,
     passphrase: Option<&str>,
 ) -> Result<()> {
-    let mut failed = 0;
-    while is_in(agent, founded) {
-        if !matches!(
-            agent.swarm.leader().await,
-            Leadership::Local | Leadership::Remote(_)
-        ) {
-            Timer::after(PAUSE_MIN).await;
-            continue;
+    let with_leader = || async {
+        while is_in(agent, founded) {
+            if let Leadership::Local | Leadership::Remote(_) = agent.swarm.leader().await {
+                return attempt(flags, agent, bundle, passphrase).await;
+            }
+            Timer::after(LEADER_POLL_INTERVAL).await;
         }
-        let outcome = attempt(flags, agent, bundle, passphrase).await;
-        if outcome.is_ok() || failed + 1 == ATTEMPTS_MAX {
-            return outcome;
-        }
-        Timer::after(PAUSE_MIN * (1 << failed)).await;
-        failed += 1;
-    }
-    Ok(())
+        Ok(())
+    };
+    with_leader.retry(RETRIES).sleep(Timer::after).await
 }
 
 async fn attempt(

@@ -7,6 +7,7 @@ use super::record::{Founded, Record, Stage};
 use crate::bundles::LocalApi;
 use crate::host::addresses;
 use crate::swarm::{Enrolment, Swarm};
+use skep_base::backoff::Backoff;
 use skep_base::error::{Error, Result};
 use skep_base::interfaces::is_self_assigned;
 use skep_base::provision::{BACKUP_FILE, SITE_FILE};
@@ -59,15 +60,14 @@ pub(super) async fn run(shared: &Shared, flags: &Flags, swarm: &Swarm) {
         patience: WAIT_MIN,
         joins: 0,
     };
-    let mut pause = WAIT_MIN;
+    let mut backoff = Backoff::new(WAIT_MIN, PAUSE_MAX);
     while let Stage::Enrol(keys) = shared.progress.get().stage {
         if swarm.enrolment().is_none() && shared.settings.is_none() {
             return;
         }
         if let Err(error) = attempts.next(&keys).await {
             shared.problems.set(Topic::Enrol, error.message).await;
-            Timer::after(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            Timer::after(backoff.next_pause()).await;
         }
     }
     shared.problems.clear(Topic::Enrol).await;

@@ -7,6 +7,7 @@ use super::problems::Topic;
 use super::record::Founded;
 use super::stranded::WAY_OUT;
 use super::{Agent, Shared};
+use skep_base::backoff::Backoff;
 use skep_base::error::Result;
 use skep_transport::{ManagerSearch, VerifiedAddr};
 use std::time::Duration;
@@ -26,7 +27,7 @@ pub(super) async fn watch(shared: &Shared, agent: &Agent) {
     let Some(founded) = shared.progress.get().founded else {
         return;
     };
-    let mut interval = INTERVAL_MIN;
+    let mut backoff = Backoff::new(INTERVAL_MIN, INTERVAL_MAX);
     while is_in(agent, &founded) {
         match search(shared, agent, &founded).await {
             Ok(Some(other)) if is_in(agent, &founded) => {
@@ -51,8 +52,7 @@ pub(super) async fn watch(shared: &Shared, agent: &Agent) {
             }
             Err(error) => log::debug!("the search for a second founder failed: {error}"),
         }
-        smol::Timer::after(interval).await;
-        interval = (interval * 2).min(INTERVAL_MAX);
+        smol::Timer::after(backoff.next_pause()).await;
     }
 }
 

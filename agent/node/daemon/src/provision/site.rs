@@ -6,6 +6,7 @@ use super::problems::Topic;
 use super::{Shared, keys};
 use crate::bundles::LocalApi;
 use crate::engine_handle::EngineHandle;
+use skep_base::backoff::Backoff;
 use skep_base::disk::io_error;
 use skep_base::provision::SITE_FILE;
 use skep_base::threads::unblock;
@@ -39,7 +40,7 @@ async fn try_enrol(shared: &Shared, flags: &Flags, engine: &EngineHandle) -> Res
     engine
         .wait_for(|view| view.is_manager().then_some(()))
         .await;
-    let mut pause = PAUSE_MIN;
+    let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
     loop {
         let api = api.clone();
         let body = Box::new(Cursor::new(text.clone()));
@@ -48,8 +49,7 @@ async fn try_enrol(shared: &Shared, flags: &Flags, engine: &EngineHandle) -> Res
         };
         let reason = format!("this swarm is no site yet: {}", failure.message);
         shared.problems.set(Topic::Site, reason).await;
-        Timer::after(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        Timer::after(backoff.next_pause()).await;
     }
     shared.problems.clear(Topic::Site).await;
     let path = shared.dir.join(SITE_FILE);

@@ -7,6 +7,7 @@
 use super::problems::Topic;
 use super::record::{Founded, Stage};
 use super::{Agent, Shared, enrol, second_founder};
+use skep_base::backoff::Backoff;
 use skep_base::clock::with_timeout;
 use skep_base::error::Result;
 use skep_control::engine::View;
@@ -52,7 +53,7 @@ pub(super) async fn watch(shared: &Shared, flags: &Flags, agent: &Agent, mut spa
 
 /// Reports the other swarm for as long as there is one. With `spare` keys, returns them instead.
 async fn search(shared: &Shared, flags: &Flags, agent: &Agent, spare: Option<Keys>) -> Keys {
-    let mut interval = INTERVAL_MIN;
+    let mut backoff = Backoff::new(INTERVAL_MIN, INTERVAL_MAX);
     let mut other = None::<VerifiedAddr>;
     let id = agent.engine.node_id().await;
     loop {
@@ -65,8 +66,7 @@ async fn search(shared: &Shared, flags: &Flags, agent: &Agent, spare: Option<Key
             }
             std::future::pending::<()>().await;
         };
-        with_timeout(interval, responding).await;
-        interval = (interval * 2).min(INTERVAL_MAX);
+        with_timeout(backoff.next_pause(), responding).await;
         other = find_other(shared, agent).await;
         if let Some(_) = &other
             && let Some(keys) = &spare

@@ -1,6 +1,7 @@
 //! Takes over the restore points of a node that is drained, as the leader orders.
 
 use super::*;
+use skep_base::backoff::Backoff;
 
 /// This node's work on one volume's [`Handover`].
 pub(super) struct Takeover {
@@ -45,7 +46,7 @@ impl Replication {
         /// A failed attempt may have copied all points, so later ones wait longer, up to this.
         const DELAY_MAX: Duration = Duration::from_secs(600);
         let is_open = |takeover: &Takeover| takeover.from == from && !takeover.is_done;
-        let mut delay = Duration::from_millis(250);
+        let mut backoff = Backoff::new(Duration::from_millis(250), DELAY_MAX);
         while lock(&self.shared.table)
             .takeovers
             .get(&name)
@@ -71,8 +72,7 @@ impl Replication {
                     "volume {name}: cannot take over the restore points of node {from}: {error}"
                 ),
             }
-            smol::Timer::after(delay).await;
-            delay = (delay * 2).min(DELAY_MAX);
+            smol::Timer::after(backoff.next_pause()).await;
         }
     }
 }

@@ -3,6 +3,8 @@
 use super::pipe::Breaker;
 use super::round::{Failed, Rounds};
 use super::*;
+use backon::{BackoffBuilder as _, ConstantBuilder};
+use skep_base::backoff;
 use skep_control::model::replication::{
     Fault, LinkReport, Mark, Move, Options, RoundPlan, Seal, plan_rounds,
 };
@@ -14,13 +16,15 @@ use std::sync::atomic::Ordering;
 const VERIFY_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 /// The pause after a failed round. It doubles, up to the volume's interval.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
-const BACKOFF_DOUBLINGS_MAX: u32 = 6;
+const BACKOFF_MAX: Duration = Duration::from_secs(64);
 /// After a round whose pause was too short, the disk rests for this many times as long as the round
 /// took. That doubles too, up to `REST_MAX`.
 const REST_FACTOR: u32 = 4;
 const REST_MAX: Duration = Duration::from_secs(3_600);
-/// The attempts at each round of a move.
-const MOVE_ATTEMPTS: usize = 3;
+/// The pauses between the three attempts at each round of a move.
+const MOVE_RETRIES: ConstantBuilder = ConstantBuilder::new()
+    .with_delay(BACKOFF_MIN)
+    .with_max_times(2);
 
 /// A client's order for a round.
 pub(super) type Order = (Check, Sender<Result<Arc<Outcome>, Failed>>);
@@ -205,10 +209,10 @@ impl Rounds {
         let interval = Duration::from_millis(options.interval_ms);
         if let Some((began, ended)) = self.latest {
             let report = lock(&self.link.reports)[0].clone();
-            let factor = 1 << report.failures.saturating_sub(1).min(BACKOFF_DOUBLINGS_MAX);
             smol::Timer::at(match report.fault {
                 Some((fault, _)) if fault.is_transient() => {
-                    ended + (BACKOFF_MIN * factor).min(interval.max(BACKOFF_MIN))
+                    let max = interval.clamp(BACKOFF_MIN, BACKOFF_MAX);
+                    ended + backoff::after_failures(report.failures, BACKOFF_MIN, max)
                 }
                 // With another limit the next round may succeed.
                 Some((Fault::PauseTooShort, _)) if options.max_pause_ms != self.max_pause_ms => {
@@ -251,11 +255,11 @@ impl Rounds {
             Check::Contents
         };
         let mut result = self.round(check).await;
-        for _ in 1..MOVE_ATTEMPTS {
+        for pause in MOVE_RETRIES.build() {
             if matches!(result, Err((fault, _)) if fault.is_transient())
                 && !self.link.is_cancelled()
             {
-                smol::Timer::after(BACKOFF_MIN).await;
+                smol::Timer::after(pause).await;
                 result = self.round(check).await;
             }
         }

@@ -2,6 +2,7 @@
 
 use super::facts::Snapshot;
 use super::{RETRY_PAUSE, SiteLeadership, client};
+use backon::{ConstantBuilder, Retryable as _};
 use skep_base::error::Result;
 use skep_base::mutex::lock;
 use skep_base::threads::spawn;
@@ -15,8 +16,11 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// How much of the output's end is kept, in bytes. That of all commands fits one report.
 const OUTPUT_BYTES_MAX: usize = 12 << 10;
-/// How often the leader tries to record a result. The command may have caused an election.
-const RECORD_TRIES: usize = 5;
+/// The pauses between the leader's five attempts to record a result. The command may have caused an
+/// election.
+const RECORD_RETRIES: ConstantBuilder = ConstantBuilder::new()
+    .with_delay(RETRY_PAUSE)
+    .with_max_times(4);
 
 async fn request(leadership: &SiteLeadership, request: SiteRequest) -> Result<()> {
     let operation = Operation::Site(Box::new(request));
@@ -33,15 +37,10 @@ pub(super) async fn begin(leadership: &Arc<SiteLeadership>, snapshot: &Snapshot,
     let term = snapshot.term;
     let task = async move {
         let result = run(&leadership, &command).await;
-        for _ in 0..RECORD_TRIES {
-            match request(&leadership, SiteRequest::EndCommand(result.clone())).await {
-                Ok(()) => break,
-                Err(error) => log::warn!(
-                    "the result of command {} is not stored: {error}",
-                    command.id
-                ),
-            }
-            Timer::after(RETRY_PAUSE).await;
+        let record = || request(&leadership, SiteRequest::EndCommand(result.clone()));
+        if let Err(error) = record.retry(RECORD_RETRIES).sleep(Timer::after).await {
+            let id = &command.id;
+            log::warn!("the result of command {id} is not stored: {error}");
         }
         let mut memory = lock(&leadership.memory);
         // The poller of a later term may be running another command.

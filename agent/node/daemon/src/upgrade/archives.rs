@@ -6,6 +6,7 @@
 
 use super::Upgrader;
 use super::binaries::{create_dirs, publish, remove_except};
+use skep_base::backoff::Backoff;
 use skep_base::damage;
 use skep_base::disk::io_error;
 use skep_base::error::Result;
@@ -51,7 +52,7 @@ pub(super) async fn keep(upgrader: Arc<Upgrader>) {
     let dir = upgrader.installer.binaries.archives();
     let mut kept: BTreeMap<Digest, PinnedBlob> = BTreeMap::new();
     let mut handled = None;
-    let mut delay = RETRY_DELAY_MIN;
+    let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
     loop {
         let changed = engine.wait_for(move |view| {
             let version = settled_version(view).filter(|it| Some(*it) != handled)?;
@@ -77,10 +78,9 @@ pub(super) async fn keep(upgrader: Arc<Upgrader>) {
         }
         if digests.iter().all(|digest| kept.contains_key(digest)) {
             handled = Some(version);
-            delay = RETRY_DELAY_MIN;
+            backoff.reset();
         } else {
-            smol::Timer::after(delay).await;
-            delay = RETRY_DELAY_MAX.min(delay * 2);
+            smol::Timer::after(backoff.next_pause()).await;
         }
     }
 }

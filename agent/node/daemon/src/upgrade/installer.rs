@@ -5,6 +5,7 @@ use super::binaries::{Binaries, Installed, Record, SELF_EXE, TrialRecord, digest
 use super::launcher::{Stage, is_on_trial};
 use super::{Upgrader, archives, client, heartbeat};
 use crate::site::OrderSource;
+use backon::{ConstantBuilder, Retryable as _};
 use skep_base::error::{Error, Kind, Result};
 use skep_base::threads::{Task, spawn, unblock};
 use skep_control::engine::Engine;
@@ -17,9 +18,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Attempts to fetch the release. The managers that have it may be restarting.
-const ATTEMPTS_MAX: u32 = 6;
-const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The pauses between the six attempts to fetch the release. The managers that have it may be
+/// restarting.
+const FETCH_RETRIES: ConstantBuilder = ConstantBuilder::new()
+    .with_delay(Duration::from_secs(5))
+    .with_max_times(5);
 
 /// This node's part in upgrades.
 pub(crate) struct Installer {
@@ -171,21 +174,15 @@ async fn prepare(upgrader: Arc<Upgrader>, spec: UpgradeSpec, record: Record) -> 
         return Job::Ended(UpgradeReport::Unsupported(reason));
     };
     let _job = skep_base::boot_loop::begin(&format!("the upgrade to {}", archive.name)).await;
-    let mut attempts = 1;
-    loop {
-        match stage(&upgrader, &spec, archive, record.clone()).await {
-            Ok(job) => return job,
-            Err(error) if error.kind == Kind::Unavailable && attempts < ATTEMPTS_MAX => {
-                log::warn!("fetching {}: {error}; trying again", archive.name);
-            }
-            Err(error) => {
-                log::error!("the upgrade to {} failed: {error}", archive.name);
-                return Job::Ended(UpgradeReport::Failed(error.message));
-            }
-        }
-        attempts += 1;
-        smol::Timer::after(RETRY_DELAY).await;
-    }
+    let staged = (|| stage(&upgrader, &spec, archive, record.clone()))
+        .retry(FETCH_RETRIES)
+        .sleep(smol::Timer::after)
+        .when(|error| error.kind == Kind::Unavailable)
+        .notify(|error, _| log::warn!("fetching {}: {error}; trying again", archive.name));
+    staged.await.unwrap_or_else(|error| {
+        log::error!("the upgrade to {} failed: {error}", archive.name);
+        Job::Ended(UpgradeReport::Failed(error.message))
+    })
 }
 
 async fn stage(

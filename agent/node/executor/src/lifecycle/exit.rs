@@ -9,6 +9,7 @@ use crate::network::clear_addresses;
 use crate::observations::exit_observation;
 use crate::shim_processes;
 use crate::time::now;
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use skep_backend::ContainerExit;
 use skep_base::disk;
 use skep_control::model::WallTime;
@@ -22,10 +23,12 @@ const EXIT_KILLED: i64 = 137;
 /// Exit code of a container that SIGTERM ended.
 const EXIT_TERMINATED: i64 = 143;
 
-/// Initial delay before retrying the removal of a cgroup that still has a process. It doubles for
-/// each of the `BUSY_RETRIES` attempts, about 11 hours in total.
-const BUSY_RETRY_DELAY: Duration = Duration::from_secs(10);
-const BUSY_RETRIES: u32 = 12;
+/// The pauses before the removal of a cgroup that still has a process is tried again. They double,
+/// and add up to about 11 hours.
+const BUSY_RETRIES: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_secs(10))
+    .without_max_delay()
+    .with_max_times(12);
 
 impl Executor {
     /// Waits in the background for the container to exit.
@@ -171,8 +174,8 @@ impl Executor {
     fn retry_cgroup_removal(&self, container: Arc<Container>) {
         let group = self.inner.paths.cgroup(&container.lock().record);
         skep_base::threads::spawn(async move {
-            for attempt in 0..BUSY_RETRIES {
-                smol::Timer::after(BUSY_RETRY_DELAY * 2_u32.pow(attempt)).await;
+            for pause in BUSY_RETRIES.build() {
+                smol::Timer::after(pause).await;
                 // The lock keeps the container from starting during this attempt.
                 let _guard = container.release_lock.lock().await;
                 let is_running = container.lock().state.is_running();

@@ -12,6 +12,7 @@ use crate::container::{Container, state_path};
 use crate::health::read_saved_health;
 use crate::observations::{exit_observation, post_start_failure, running_observation};
 use crate::time::now;
+use backon::{BackoffBuilder as _, ConstantBuilder};
 use skep_base::clock::with_timeout;
 use skep_base::damage;
 use skep_base::disk::{self, Durability};
@@ -28,11 +29,11 @@ use std::time::Duration;
 
 /// Timeout for connecting to a shim. A shim responds at once unless the host is overloaded.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connection attempts for a shim that is alive. A busy disk can stall it for many seconds, and its
-/// container is killed if all attempts fail.
-const CONNECT_ATTEMPTS: usize = 6;
-/// Delay between connection attempts.
-const CONNECT_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The pauses between the six attempts to connect to a shim that is alive. A busy disk can stall it
+/// for many seconds, and its container is killed if all attempts fail.
+const CONNECT_RETRIES: ConstantBuilder = ConstantBuilder::new()
+    .with_delay(Duration::from_secs(1))
+    .with_max_times(5);
 
 impl Executor {
     /// Adopts the existing containers and returns their observed states. Must be called once,
@@ -230,7 +231,7 @@ impl Executor {
     async fn reconnect(&self, container: &Arc<Container>) -> Option<(Shim, LiveContainer)> {
         let id = container.id.as_str();
         let dir = self.inner.paths.shim_dir();
-        let mut tries = 0;
+        let mut pauses = CONNECT_RETRIES.build();
         let shim = loop {
             let connected = skep_shim::connect(id, &dir, &container.dir);
             match with_timeout(CONNECT_TIMEOUT, connected).await {
@@ -240,11 +241,8 @@ impl Executor {
                 Some(Err(error)) if error.kind == Kind::NotFound => {}
                 Some(Err(error)) => log::warn!("container {id}: {error}"),
             }
-            tries += 1;
-            if tries == CONNECT_ATTEMPTS || !skep_shim::is_alive(&dir, id) {
-                return None;
-            }
-            smol::Timer::after(CONNECT_RETRY_DELAY).await;
+            let pause = pauses.next().filter(|_| skep_shim::is_alive(&dir, id))?;
+            smol::Timer::after(pause).await;
         };
         let path = self.inner.paths.container_run_dir(id).join("live");
         let live = disk::read_record::<LiveContainer>(&path).unwrap_or_else(|error| {

@@ -11,6 +11,7 @@ use crate::mounts::KeptVolumes;
 use crate::observations::{exit_observation, running_observation};
 use crate::secrets::RenderedFile;
 use skep_backend::{ProjectNetworks, RemoveOptions};
+use skep_base::backoff::Backoff;
 use skep_base::error::{Error, Kind, Result};
 use skep_control::model::{
     ContainerCreate, ContainerId, EndpointSpec, HOOKS_OF_LABEL, Hooks, Platform, PortConfig,
@@ -243,8 +244,9 @@ impl Executor {
         if self.release_container(&task).await {
             return Observation::Removed { task };
         }
-        let mut delay = REMOVE_RETRY_MIN;
+        let mut backoff = Backoff::new(REMOVE_RETRY_MIN, REMOVE_RETRY_MAX);
         while let Some(container) = self.inner.containers.by_task(&task) {
+            let delay = backoff.next_pause();
             let options = RemoveOptions {
                 force: true,
                 volumes: true,
@@ -258,7 +260,6 @@ impl Executor {
                 }
             }
             smol::Timer::after(delay).await;
-            delay = (delay * 2).min(REMOVE_RETRY_MAX);
         }
         Observation::Removed { task }
     }

@@ -7,6 +7,7 @@
 //! frames. Such agents name their devices `qx-ID`, and devices with offloads are named `qo-ID`. Each
 //! kind of agent removes the other's devices as stale and creates its own, even after a crash.
 
+use backon::{BackoffBuilder as _, ConstantBuilder};
 use skep_base::error::{Error, Kind, Result};
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -15,10 +16,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::time::Duration;
 
 const DEVICE: &str = "/dev/net/tun";
-/// The number of attempts and their interval while the device is busy, since its previous user may
-/// still be exiting.
-const BUSY_TRIES: usize = 100;
-const BUSY_RETRY_DELAY: Duration = Duration::from_millis(5);
+/// The pauses while the device is busy, since its previous user may still be exiting.
+const BUSY_RETRIES: ConstantBuilder = ConstantBuilder::new()
+    .with_delay(Duration::from_millis(5))
+    .with_max_times(100);
 /// The size of an interface name, including the NUL.
 const NAME_BYTES: usize = 16;
 
@@ -78,7 +79,7 @@ fn attach(name: &str) -> Result<File> {
     name_bytes
         .zip(name.bytes())
         .for_each(|(to, byte)| *to = byte);
-    for _ in 0..BUSY_TRIES {
+    for pause in BUSY_RETRIES.build() {
         // SAFETY: the descriptor is open, and the structure is as large as the
         // kernel's on every target; the kernel keeps no pointer to it.
         let status =
@@ -86,7 +87,7 @@ fn attach(name: &str) -> Result<File> {
         let error = io::Error::last_os_error();
         match error.raw_os_error() {
             _ if status == 0 => return Ok(file),
-            Some(libc::EBUSY) => std::thread::sleep(BUSY_RETRY_DELAY),
+            Some(libc::EBUSY) => std::thread::sleep(pause),
             _ => return Err(tap_error(name, &error)),
         }
     }

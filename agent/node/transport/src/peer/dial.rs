@@ -8,6 +8,7 @@ use crate::identity::Certificate;
 use crate::{Event, Shared, limits, random_byte, tls};
 use quinn::{Connection, ConnectionError};
 use rustls::pki_types::CertificateDer;
+use skep_base::backoff::Backoff;
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Result};
 use skep_control::wire::{AnyStream, Contact};
@@ -86,7 +87,8 @@ async fn redial(shared: Arc<Shared>, peer: Arc<PeerEntry>) {
             && link.connection.close_reason().is_none()
             && shared.tls().is_some_and(|tls| tls.leaf != link.local_cert)
     };
-    let mut backoff = Duration::ZERO;
+    let mut backoff = Backoff::new(limits::BACKOFF_MIN, limits::REDIAL_BACKOFF_MAX);
+    let mut pause = Duration::ZERO;
     while is_wanted() {
         // The peer must not treat this as a simultaneous dial.
         let earliest = Instant::now().max(link.established + limits::SIMULTANEOUS_DIAL);
@@ -94,19 +96,19 @@ async fn redial(shared: Arc<Shared>, peer: Arc<PeerEntry>) {
         let closed = async {
             link.connection.closed().await;
         };
-        or(sleep_until(earliest + backoff + jitter), closed).await;
+        or(sleep_until(earliest + pause + jitter), closed).await;
         if !is_wanted() {
             return;
         }
         match connect(&shared, &peer, link.remote()).await {
             // It may still lose the tie-break for simultaneous dials.
             Ok(link) => shared.register(link).await,
-            Err(error) if backoff.is_zero() => {
+            Err(error) if pause.is_zero() => {
                 log::info!("node {}: failed to reconnect: {error}", peer.node);
             }
             Err(_) => {}
         }
-        backoff = (backoff * 2).clamp(limits::BACKOFF_MIN, limits::REDIAL_BACKOFF_MAX);
+        pause = backoff.next_pause();
     }
 }
 

@@ -17,6 +17,7 @@ pub(crate) mod mtu_check;
 use crate::channel::send_queue::{Frame, PushResult, Queue};
 use crate::limits;
 use connection::{CloseCode, Link, close};
+use skep_base::backoff::after_failures;
 use skep_control::model::NodeId;
 use skep_control::wire::Channel;
 use smol::channel::Sender;
@@ -99,9 +100,8 @@ impl DialState {
 
     /// Records a failed dial and sets the backoff. `jitter` is a random byte.
     pub(crate) fn record_failure(&mut self, jitter: u8) {
-        let pause = limits::BACKOFF_MIN.saturating_mul(1 << self.failures.min(8));
-        let pause = pause.min(limits::BACKOFF_MAX);
         self.failures = self.failures.saturating_add(1);
+        let pause = after_failures(self.failures, limits::BACKOFF_MIN, limits::BACKOFF_MAX);
         // Jitter to 50-100%, so that nodes that failed together do not retry together.
         let pause = pause.mul_f32(0.5 + f32::from(jitter) / 512.0);
         self.not_before = Instant::now() + pause;

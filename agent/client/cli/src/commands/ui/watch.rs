@@ -4,6 +4,7 @@ use super::hub::Hub;
 use super::model::SwarmState;
 use super::time::now;
 use super::upstream::{REQUEST_TIMEOUT, reason, within};
+use skep_base::backoff::Backoff;
 use skep_client::filters::Filters;
 use skep_client::host::Host;
 use skep_client::{Download, RequestError, RequestErrorKind, RequestResult, decode};
@@ -39,7 +40,7 @@ const FORBIDDEN: &str =
     "This board is a worker that may not read the fleet. Name a manager with -H.";
 
 pub(super) async fn run(hub: Arc<Hub>) {
-    let mut pause = RETRY_MIN;
+    let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
     let mut node = (String::new(), hub.client().host().to_string());
     loop {
         let set = |state, message: &str| hub.change(|it| it.set_condition(state, message));
@@ -53,7 +54,7 @@ pub(super) async fn run(hub: Arc<Hub>) {
         match info {
             Ok(Info { swarm, name, .. }) => {
                 node = (swarm.node_id.clone(), name);
-                pause = RETRY_MIN;
+                backoff.reset();
                 match swarm.local_node_state {
                     LocalNodeState::Active => follow_member(&hub, &swarm).await,
                     LocalNodeState::Locked => set(SwarmState::Locked, LOCKED),
@@ -71,10 +72,9 @@ pub(super) async fn run(hub: Arc<Hub>) {
                         &unreachable(&hub, &node, cause(hub.client().host(), &error)),
                     ),
                 }
-                pause = (pause * 2).min(RETRY_MAX);
             }
         }
-        Timer::after(pause).await;
+        Timer::after(backoff.next_pause()).await;
     }
 }
 

@@ -4,6 +4,7 @@
 //! Invariant: a name yields only addresses to try. The TLS handshake authenticates the manager.
 
 use crate::swarm::{Swarm, lock};
+use skep_base::backoff::Backoff;
 use skep_base::clock::with_timeout;
 use skep_control::engine::{Contact, View};
 use std::net::{IpAddr, SocketAddr};
@@ -57,11 +58,13 @@ impl Swarm {
             engine
                 .wait_for(|view| lacks_leader(view).then_some(()))
                 .await;
-            let mut interval = INTERVAL_MIN;
+            let mut backoff = Backoff::new(INTERVAL_MIN, INTERVAL_MAX);
             let has_leader = || engine.wait_for(|view| (!lacks_leader(view)).then_some(()));
-            while with_timeout(interval, has_leader()).await.is_none() {
+            while with_timeout(backoff.next_pause(), has_leader())
+                .await
+                .is_none()
+            {
                 Box::pin(self.look_up_managers(&configured)).await;
-                interval = (interval * 2).min(INTERVAL_MAX);
             }
             self.shared.unresolved_names.replace(Vec::new());
         }
