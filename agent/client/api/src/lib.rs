@@ -14,6 +14,7 @@ pub mod filters;
 pub mod first_target;
 pub mod fleets;
 pub mod host;
+mod in_agent;
 mod persistent;
 pub mod remembered;
 pub mod routes;
@@ -160,6 +161,8 @@ pub struct Client {
     /// `None` unless the client is persistent.
     pool: Option<persistent::Pool>,
     routing: routing::Routing,
+    /// See [`in_agent`].
+    is_in_agent: bool,
 }
 
 /// An upgraded connection, and the bytes that were already read from it.
@@ -234,6 +237,7 @@ impl Client {
             ping: OnceLock::new(),
             is_unreachable: AtomicBool::new(false),
             pool: None,
+            is_in_agent: false,
         }
     }
 
@@ -354,16 +358,16 @@ impl Client {
         path: &str,
         body: RequestBody,
     ) -> RequestResult<Response> {
-        let path = self.versioned(path)?;
         let head = method == Method::HEAD;
+        if self.is_in_agent {
+            let response = self.send_in_agent(method, path, body)?;
+            return response.error_for_status(head, &self.host, path);
+        }
+        let path = self.versioned(path)?;
         let (mut headers, body) = encode_body(body);
         headers.extend(login.map(|login| (REGISTRY_AUTH, login.to_owned())));
         let response = smol::block_on(self.send(method, &path, headers, body))?;
-        let response = Response {
-            inner: response,
-            pending: Bytes::new(),
-        };
-        response.error_for_status(head, &self.host, &path)
+        Response::new(response).error_for_status(head, &self.host, &path)
     }
 
     /// Sends an upgrade request. Returns the raw stream and the bytes already read from it.
@@ -376,11 +380,7 @@ impl Client {
             let response = self.send(Method::POST, &path, headers, body).await?;
             if response.status() != StatusCode::SWITCHING_PROTOCOLS {
                 let status = response.status();
-                Response {
-                    inner: response,
-                    pending: Bytes::new(),
-                }
-                .error_for_status(false, &self.host, &path)?;
+                Response::new(response).error_for_status(false, &self.host, &path)?;
                 return Err(RequestError::local(format!(
                     "unable to upgrade to tcp, received {}",
                     status.as_u16()
@@ -458,16 +458,7 @@ impl Client {
             Some(sender) => sender,
             None => self.connect().await?,
         };
-        let mut request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header(HOST, "api.moby.localhost");
-        for (name, value) in headers {
-            request = request.header(name, value);
-        }
-        let request = request
-            .body(body)
-            .map_err(|e| RequestError::local(format!("invalid request: {e}")))?;
+        let request = build_request(method, path, headers, body)?;
         let response = sender.send(request).await;
         self.keep_connection(sender);
         response.map_err(|e| {
@@ -555,6 +546,24 @@ fn parse_version(text: &str) -> Option<(u32, u32)> {
     Some((major.parse().ok()?, minor.parse().ok()?))
 }
 
+fn build_request(
+    method: Method,
+    path: &str,
+    headers: Vec<(HeaderName, String)>,
+    body: Body,
+) -> RequestResult<Request<Body>> {
+    let mut request = Request::builder()
+        .method(method)
+        .uri(path)
+        .header(HOST, "api.moby.localhost");
+    for (name, value) in headers {
+        request = request.header(name, value);
+    }
+    request
+        .body(body)
+        .map_err(|e| RequestError::local(format!("invalid request: {e}")))
+}
+
 fn empty_body() -> Body {
     Empty::new().map_err(|never| match never {}).boxed_unsync()
 }
@@ -594,9 +603,19 @@ fn encode_body(body: RequestBody) -> (Vec<(HeaderName, String)>, Body) {
 pub struct Response {
     inner: hyper::Response<Incoming>,
     pending: Bytes,
+    /// Set for a client in the agent.
+    thread: Option<in_agent::ConnectionThread>,
 }
 
 impl Response {
+    fn new(inner: hyper::Response<Incoming>) -> Self {
+        Self {
+            inner,
+            pending: Bytes::new(),
+            thread: None,
+        }
+    }
+
     pub fn header(&self, name: &str) -> &str {
         self.inner
             .headers()
@@ -606,9 +625,14 @@ impl Response {
     }
 
     /// Reads the whole body as text.
-    pub fn text(mut self) -> RequestResult<String> {
+    pub fn text(self) -> RequestResult<String> {
+        let bytes_max = match self.thread {
+            Some(_) => in_agent::RESPONSE_BYTES_MAX,
+            None => u64::MAX,
+        };
         let mut bytes = Vec::new();
-        self.read_to_end(&mut bytes)
+        self.take(bytes_max)
+            .read_to_end(&mut bytes)
             .map_err(|e| RequestError::local(e.to_string()))?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }

@@ -6,7 +6,7 @@
 use crate::host::Host;
 use crate::{Client, Query, RequestError, RequestResult, Response, empty_body, percent_encode};
 use hyper::Method;
-use hyper::body::{Bytes, Incoming};
+use hyper::body::Incoming;
 use hyper::header::{DATE, HeaderName};
 use skep_base::mutex::lock;
 use skep_console::text::printable;
@@ -139,10 +139,8 @@ impl Client {
     /// that of an unknown node for an object that is already gone.
     pub(crate) fn ping_node(&self, node: &str) -> RequestResult<hyper::Response<Incoming>> {
         let path = format!("{}/_ping", self.routing.prefix());
-        let response = Response {
-            inner: smol::block_on(self.send(Method::GET, &path, Vec::new(), empty_body()))?,
-            pending: Bytes::new(),
-        };
+        let response = self.send(Method::GET, &path, Vec::new(), empty_body());
+        let response = Response::new(smol::block_on(response)?);
         match response.error_for_status(false, &self.host, &path) {
             Ok(response) => Ok(response.inner),
             Err(error) if error.is_missing_route() => Err(RequestError::local(format!(

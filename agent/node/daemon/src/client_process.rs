@@ -4,7 +4,7 @@
 //!
 //! Invariant: it ends with the agent, whose end closes its standard input.
 
-use crate::bundles::LocalApi;
+use crate::bundles::OwnSocket;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use skep_base::clock::with_timeout;
@@ -31,8 +31,7 @@ pub(crate) struct Ended<T> {
 
 /// Returns the path of the socket that a job names.
 pub(crate) fn socket(flags: &Flags) -> Result<String, String> {
-    let api = LocalApi::new(flags);
-    let path = api.and_then(|api| Some(api.host().strip_prefix("unix://")?.to_owned()));
+    let path = OwnSocket::new(flags).map(|socket| socket.path().to_owned());
     path.ok_or_else(|| "the leader's agent has no unix:// address in --host".to_owned())
 }
 

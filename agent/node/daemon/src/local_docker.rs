@@ -6,12 +6,12 @@
 //!   Any other belongs to another node, or to the developer whose machine the nodes share.
 //! - What cannot be read is reported, and never counts as absent.
 
-use crate::bundles::LocalApi;
 use crate::host::sharing::Sharing;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use skep_base::disk::io_error;
 use skep_base::error::{Error, Result};
+use skep_client::{Client, Response};
 use skep_control::model::Labels;
 use skep_executor::Executor;
 use skep_images::Reference;
@@ -29,8 +29,6 @@ const DEFAULT_SOCKET: &str = "/var/run/docker.sock";
 const DEFAULT_DATA_ROOT: &str = "/var/lib/docker";
 const SETTINGS_FILE: &str = "/etc/docker/daemon.json";
 const PROJECT_LABEL: &str = "com.docker.compose.project";
-/// The most bytes of a response that is read whole: a list of some thousand containers.
-const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 
 pub(crate) struct LocalDocker {
     daemon: Daemon,
@@ -39,7 +37,7 @@ pub(crate) struct LocalDocker {
 }
 
 enum Daemon {
-    Running(LocalApi),
+    Running(Box<Client>),
     /// It is stopped or uninstalled, and may have left volumes in its directory.
     Stopped,
     Absent,
@@ -89,12 +87,9 @@ fn failed(error: impl std::fmt::Display) -> Error {
     Error::internal(format!("a request to Docker failed: {error}"))
 }
 
-fn get<T: DeserializeOwned + Default>(api: &LocalApi, path: &str) -> Result<Option<T>> {
-    let Some(body) = api.find(path).map_err(failed)? else {
-        return Ok(None);
-    };
-    let value = serde_json::from_reader(body.take(RESPONSE_BYTES_MAX)).map_err(failed)?;
-    Ok(Some(skep_types::decode(value).map_err(failed)?))
+fn get<T: DeserializeOwned + Default>(api: &Client, path: &str) -> Result<Option<T>> {
+    let response = api.find(path).map_err(failed)?;
+    response.map(Response::decode).transpose().map_err(failed)
 }
 
 /// Returns true if the process that listens on the socket is in this one's network namespace.
@@ -127,10 +122,10 @@ fn data_root() -> Result<PathBuf> {
 }
 
 /// Returns `None` if the socket is skep's own.
-fn docker_at(socket: &str) -> Result<Option<LocalApi>> {
-    let api = LocalApi::at(socket);
+fn docker_at(socket: &str) -> Result<Option<Box<Client>>> {
+    let api = Client::in_agent(socket);
     let version: Version = get(&api, "/version")?.ok_or_else(|| failed("it has no version"))?;
-    Ok((version.platform.name != "skep").then_some(api))
+    Ok((version.platform.name != "skep").then(|| Box::new(api)))
 }
 
 impl InspectedImage {

@@ -1,14 +1,15 @@
 //! The routes of bundles. [`skep_bundle::route`] calls the one that deploys them, through
 //! [`Transport`].
 
-use crate::{Client, Query, RequestBody, RequestResult, Response};
+use crate::{Client, Query, RequestBody, RequestError, RequestResult, Response};
 use hyper::Method;
 use serde::de::IgnoredAny;
 use skep_bundle::route::{Transport, cause_of};
 use skep_images::Digest;
 use skep_types::bundle::{Failure, LOADS_PATH, LatestLoad};
 use skep_types::stack::{
-    CHECK_SECRETS_PATH, RELAY_DEPLOY_PATH, RELAY_IMAGES_PATH, RelayedBundle, SealedSecrets,
+    CHECK_SECRETS_PATH, MARKER_PATH, RELAY_DEPLOY_PATH, RELAY_IMAGES_PATH, RelayedBundle,
+    SealedSecrets,
 };
 use std::io::Read;
 
@@ -30,6 +31,11 @@ impl Client {
             .with("id", id.to_string());
         let body = RequestBody::Tar(Box::new(bundle));
         self.request(Method::POST, &query.append_to("/skep/v1/bundles"), body)
+    }
+
+    /// Returns whether the swarm has the marker of a bundle that it has deployed.
+    pub fn has_marker(&self, name: &str) -> RequestResult<bool> {
+        self.get_as(&Query::new().with("name", name).append_to(MARKER_PATH))
     }
 
     /// Succeeds if the swarm's passphrase decrypts the secrets.
@@ -65,7 +71,15 @@ impl Transport for Client {
     ) -> Result<Box<dyn Read + Send>, Failure> {
         match self.request(Method::POST, path, RequestBody::Tar(body)) {
             Ok(response) => Ok(Box::new(response)),
+            Err(error) if self.is_in_agent => Err(error.into()),
             Err(error) => Err(Failure::new(cause_of(error.status), error.to_string())),
         }
+    }
+}
+
+/// Keeps the daemon's own words, for the agent's log and its result files.
+impl From<RequestError> for Failure {
+    fn from(error: RequestError) -> Self {
+        Self::new(cause_of(error.status), error.message)
     }
 }

@@ -7,7 +7,7 @@
 //!   plugged into another node.
 
 use super::result_files::ResultFiles;
-use super::{BundleFile, Candidate, FileVersion, LocalApi, Outcome, Rollout, Start};
+use super::{BundleFile, Candidate, FileVersion, Outcome, OwnSocket, Rollout, Start};
 use crate::events::EventPublisher;
 use crate::peers::SwarmPeers;
 use skep_backend::{Leadership, Peers as _, SwarmView as _};
@@ -103,7 +103,7 @@ pub(crate) fn watch(flags: &Flags, peers: &SwarmPeers, events: &EventPublisher) 
     let Some(dir) = flags.bundle_dir.clone() else {
         return;
     };
-    let Some(api) = LocalApi::new(flags) else {
+    let Some(api) = OwnSocket::new(flags) else {
         log::error!("--bundle-dir needs an API at a unix:// address: add one with --host");
         return;
     };
@@ -121,7 +121,7 @@ pub(crate) fn watch(flags: &Flags, peers: &SwarmPeers, events: &EventPublisher) 
 async fn poll(
     dir: PathBuf,
     fallback_dir: PathBuf,
-    api: LocalApi,
+    api: OwnSocket,
     peers: SwarmPeers,
     events: EventPublisher,
 ) {
@@ -167,7 +167,7 @@ async fn poll(
 /// The directory, as one swarm has dealt with it. Its methods block.
 struct Watcher {
     dir: PathBuf,
-    api: LocalApi,
+    api: OwnSocket,
     events: EventPublisher,
     results: ResultFiles,
     scanned: ScanState,
@@ -185,7 +185,7 @@ impl Watcher {
                 Some(true)
             } else {
                 match self.results.marker(bundle) {
-                    Some(marker) => self.api.has_marker(&marker).ok(),
+                    Some(marker) => self.api.client().has_marker(&marker.name).ok(),
                     None => Some(false),
                 }
             }

@@ -4,8 +4,8 @@
 //! Invariant: of the bundles that arrive together for one stack, only the highest is deployed.
 
 mod directory;
-mod local_api;
 pub(crate) mod os_release;
+mod own_socket;
 mod partition;
 mod result_files;
 mod stick;
@@ -13,7 +13,7 @@ mod stick_channel;
 mod stick_profiles;
 
 pub(crate) use directory::watch as watch_directory;
-pub(crate) use local_api::LocalApi;
+pub(crate) use own_socket::OwnSocket;
 pub(crate) use stick::{deploy as deploy_stick, publish_settings as publish_stick_settings};
 
 use crate::events::EventPublisher;
@@ -134,7 +134,7 @@ enum Start {
 /// Deploys the highest bundle of each stack, or the next one if that is refused. `due` is in the
 /// order of the names. Returns when the leader has taken them, in no order. Blocks.
 fn start_newest(
-    api: &LocalApi,
+    api: &OwnSocket,
     mut due: Vec<Candidate>,
     request_for: &dyn Fn(&Candidate) -> DeployRequest,
 ) -> Vec<(Candidate, Start)> {
@@ -171,7 +171,7 @@ fn start_newest(
 }
 
 /// Loads the images of the bundles among `older` that a delta builds on.
-fn load_bases(api: &LocalApi, delta: &Candidate, older: &[Candidate], request: &DeployRequest) {
+fn load_bases(api: &OwnSocket, delta: &Candidate, older: &[Candidate], request: &DeployRequest) {
     let base_of = |bundle: &&Candidate| {
         let mut others = older.iter();
         others.find(|other| other.digest.is_some() && other.digest == bundle.base)
@@ -209,7 +209,7 @@ pub(crate) struct Rollout {
     /// `None` once no verdict is to come.
     events: Option<Events>,
     /// Set if the bundle has an OS release whose verdict is to come.
-    os_update: Option<LocalApi>,
+    os_update: Option<OwnSocket>,
     transcript: Transcript,
     /// The stack's revision from now on.
     pub(crate) revision: Option<u64>,
@@ -218,7 +218,7 @@ pub(crate) struct Rollout {
 impl Rollout {
     /// Sends a bundle, and returns when the leader has committed its stack. Blocks.
     pub(crate) fn start(
-        api: &LocalApi,
+        api: &OwnSocket,
         path: &Path,
         mut request: DeployRequest,
     ) -> Result<Self, Failure> {
@@ -246,7 +246,8 @@ impl Rollout {
                 revision: None,
             });
         }
-        let mut events = Upload::prepare(api, &bundle, &request)?.send(api, &request)?;
+        let client = api.client();
+        let mut events = Upload::prepare(&client, &bundle, &request)?.send(&client, &request)?;
         let mut transcript = Transcript::default();
         loop {
             let event = events.next_event()?;

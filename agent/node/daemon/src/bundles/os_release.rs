@@ -1,16 +1,15 @@
 //! Starts the OS update of an unattended bundle, and waits for its end.
 
-use super::LocalApi;
+use super::OwnSocket;
 use skep_bundle::passphrase::decrypt_with_any;
-use skep_bundle::route::Transport as _;
+use skep_client::routes::upgrades::NodeRollout;
 use skep_control::labels::BUNDLE_KEYS_LABEL;
 use skep_control::model::UpgradeProgress;
 use skep_images::bundle::{Bundle, PublicKey};
 use skep_types::bundle::{Cause, Failure};
-use skep_types::os::{ARCHIVES_PATH, OsUpload, UPDATE_PATH};
-use skep_types::swarm::Swarm;
-use skep_types::upgrade::{UpgradeState, UpgradeStatus};
-use std::io::{Cursor, Read};
+use skep_types::os::OsUpload;
+use skep_types::upgrade::UpgradeState;
+use std::io::Read;
 use std::path::Path;
 use std::time::Duration;
 
@@ -24,27 +23,25 @@ fn refusal(message: impl ToString) -> Failure {
 
 /// Uploads the packages, which `open` finds by their archive's digest, and starts the update. Blocks.
 pub(crate) fn start(
-    api: &LocalApi,
+    api: &OwnSocket,
     upload: &OsUpload,
     open: impl FnOnce(&str) -> Result<Box<dyn Read + Send>, String>,
 ) -> Result<(), Failure> {
+    let client = api.client();
     if let Some(archive) = &upload.release.packages {
-        let path = format!("{ARCHIVES_PATH}/{}", archive.digest);
-        api.post(&path, open(&archive.digest).map_err(refusal)?)?;
+        client.upload_os_packages(&archive.digest, open(&archive.digest).map_err(refusal)?)?;
     }
-    let body = serde_json::to_vec(upload).map_err(refusal)?;
-    api.post(UPDATE_PATH, Box::new(Cursor::new(body))).map(drop)
+    Ok(client.start_os_update(upload)?)
 }
 
 /// Starts the update of the bundle at `path`, if a bundle key that the swarm has has signed it. Blocks.
 pub(super) fn start_bundle(
-    api: &LocalApi,
+    api: &OwnSocket,
     path: &Path,
     passphrases: &[String],
 ) -> Result<(), Failure> {
-    let swarm: Swarm = api
-        .get("/swarm")
-        .map_err(|reason| Failure::new(Cause::Unavailable, reason))?;
+    let swarm = api.client().inspect_swarm();
+    let swarm = swarm.map_err(|error| Failure::new(Cause::Unavailable, error.message))?;
     let keys = swarm
         .spec
         .labels
@@ -74,10 +71,10 @@ pub(super) fn start_bundle(
 }
 
 /// Returns the text of the result file, once the update rests. Blocks.
-pub(super) fn verdict(api: &LocalApi) -> Result<String, Failure> {
+pub(super) fn verdict(api: &OwnSocket) -> Result<String, Failure> {
     let mut failed_polls = 0;
     let status = loop {
-        match api.get::<UpgradeStatus>(UPDATE_PATH) {
+        match api.client().inspect_node_rollout(NodeRollout::Os) {
             Ok(status)
                 if status.state != UpgradeState::Running
                     && status.state != UpgradeState::Blocked =>
@@ -85,7 +82,7 @@ pub(super) fn verdict(api: &LocalApi) -> Result<String, Failure> {
                 break status;
             }
             Ok(_) => failed_polls = 0,
-            Err(reason) if failed_polls == FAILED_POLLS_MAX => return Err(refusal(reason)),
+            Err(error) if failed_polls == FAILED_POLLS_MAX => return Err(refusal(error.message)),
             Err(_) => failed_polls += 1,
         }
         std::thread::sleep(POLL_INTERVAL);

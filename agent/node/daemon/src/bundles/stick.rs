@@ -12,21 +12,20 @@
 
 use super::partition::{self, Mounted};
 use super::{
-    Candidate, LocalApi, Outcome, Start, file_name, result_files, stick_channel, stick_profiles,
+    Candidate, Outcome, OwnSocket, Start, file_name, result_files, stick_channel, stick_profiles,
 };
 use crate::directories::{DATA_MODE, RUN_MODE, create_dir};
 use serde::{Deserialize, Serialize};
 use skep_base::disk::{self, Durability, io_error};
 use skep_base::error::{Error, Result};
 use skep_bundle::marker::Marker;
+use skep_client::RequestResult;
 use skep_control::labels::BUNDLE_KEYS_LABEL;
 use skep_control::model::ClusterId;
 use skep_provision::flags::{Flags, UsbBundles};
 use skep_types::bundle::{DeployRequest, Step};
-use skep_types::site::{STATUS_PATH, SiteStatus};
 use skep_types::state::LocalNodeState;
 use skep_types::swarm::Swarm;
-use skep_types::system::Info;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -47,7 +46,7 @@ const ALREADY_DEPLOYED: &str =
 #[derive(Serialize, Deserialize)]
 struct Settings {
     when: UsbBundles,
-    client: Option<LocalApi>,
+    client: Option<OwnSocket>,
     /// The card makes this swarm a site, which it may not be yet.
     #[serde(default)]
     becomes_site: bool,
@@ -55,7 +54,7 @@ struct Settings {
 
 /// What a swarm takes from a stick.
 struct Wanted {
-    client: LocalApi,
+    socket: OwnSocket,
     swarm: ClusterId,
     takes_bundles: bool,
     /// The swarm's name as a site.
@@ -81,7 +80,7 @@ struct Found {
 pub(crate) fn publish_settings(flags: &Flags, becomes_site: bool) {
     let settings = Settings {
         when: flags.usb_bundles,
-        client: LocalApi::new(flags),
+        client: OwnSocket::new(flags),
         becomes_site,
     };
     let path = flags.run_dir.join(SETTINGS_FILE);
@@ -134,7 +133,7 @@ pub(crate) fn deploy(flags: &Flags, device: &Path) -> Result<()> {
     }
     let stick = Mounted::new(device, &mount_point)?;
     let failures = if wanted.takes_bundles {
-        deploy_all(&wanted.client, &wanted.swarm, &stick)
+        deploy_all(&wanted.socket, &wanted.swarm, &stick)
     } else {
         0
     };
@@ -142,7 +141,7 @@ pub(crate) fn deploy(flags: &Flags, device: &Path) -> Result<()> {
         |name: &String| !wanted.takes_bundles || stick_channel::has_channel(&stick, name);
     let site = wanted.site.filter(is_for_site);
     let served = site.map_or(Ok(()), |name| {
-        stick_channel::serve(&wanted.client, &name, &stick)
+        stick_channel::serve(&wanted.socket, &name, &stick)
     });
     drop(stick);
     log::info!("{} can be removed", device.display());
@@ -166,15 +165,15 @@ fn decide(run_dir: &Path) -> Result<Decision> {
     if settings.when == UsbBundles::Off {
         return Ok(Decision::Ignore("the agent has --usb-bundles off"));
     }
-    let Some(client) = settings.client else {
+    let Some(socket) = settings.client else {
         return Ok(Decision::Ignore("the agent has no --host at unix://"));
     };
-    let swarm = query_swarm(&client).map_err(Error::unavailable)?;
+    let swarm = query_swarm(&socket).map_err(|error| Error::unavailable(error.message))?;
     if read()?.when != settings.when {
         return Err(Error::unavailable("the agent has restarted"));
     }
     // An older leader lacks the route, and leads no site.
-    let status = client.get::<SiteStatus>(STATUS_PATH).unwrap_or_default();
+    let status = socket.client().site_status().unwrap_or_default();
     let site = Some(status.name).filter(|name| !name.is_empty());
     if settings.becomes_site && site.is_none() {
         return Err(Error::unavailable(
@@ -192,7 +191,7 @@ fn decide(run_dir: &Path) -> Result<Decision> {
         ));
     }
     Ok(Decision::Deploy(Wanted {
-        client,
+        socket,
         swarm: swarm.id,
         takes_bundles,
         site,
@@ -200,12 +199,13 @@ fn decide(run_dir: &Path) -> Result<Decision> {
 }
 
 /// Returns `None` if the node is in no swarm.
-fn query_swarm(api: &LocalApi) -> Result<Option<Swarm>, String> {
-    if api.get::<Info>("/info")?.swarm.local_node_state == LocalNodeState::Inactive {
+fn query_swarm(api: &OwnSocket) -> RequestResult<Option<Swarm>> {
+    let client = api.client();
+    if client.info()?.swarm.local_node_state == LocalNodeState::Inactive {
         return Ok(None);
     }
     // The leader answers exactly this path for any worker, however restricted.
-    api.get("/swarm").map(Some)
+    client.inspect_swarm().map(Some)
 }
 
 fn has_bundle_key(swarm: &Swarm) -> bool {
@@ -235,7 +235,7 @@ fn wait_for_decision(run_dir: &Path) -> Result<Decision> {
 }
 
 /// Deploys the bundles that are due, and writes their result files. Returns how many failed.
-fn deploy_all(api: &LocalApi, swarm: &ClusterId, stick: &Mounted) -> usize {
+fn deploy_all(api: &OwnSocket, swarm: &ClusterId, stick: &Mounted) -> usize {
     let paths = super::bundles_in(stick.path()).into_iter();
     let found: Vec<_> = paths.map(|path| inspect(api, swarm, path)).collect();
     let mut outcomes: BTreeMap<PathBuf, Outcome> = BTreeMap::new();
@@ -290,13 +290,17 @@ fn deploy_all(api: &LocalApi, swarm: &ClusterId, stick: &Mounted) -> usize {
     outcomes.values().filter(|outcome| outcome.is_err()).count() - skipped
 }
 
-fn inspect(api: &LocalApi, swarm: &ClusterId, path: PathBuf) -> Found {
+fn inspect(api: &OwnSocket, swarm: &ClusterId, path: PathBuf) -> Found {
     let heading = result_files::heading_for(&path, swarm);
     // `--bundle-dir` leaves only the file.
     let is_deployed = if result_files::has_done_file(&path, &heading) {
         Ok(true)
     } else {
-        api.has_marker(&Marker::new(&file_name(&path), &heading))
+        // A query that fails must not bring a superseded stack back.
+        let marker = Marker::new(&file_name(&path), &heading);
+        api.client()
+            .has_marker(&marker.name)
+            .map_err(|error| error.message)
     };
     Found {
         bundle: Candidate::read(path),

@@ -3,11 +3,11 @@
 //!
 //! Invariant: no link on the stick is followed, because one could name any file of the host.
 
-use super::LocalApi;
+use super::OwnSocket;
 use super::partition::Mounted;
-use skep_bundle::route::Transport as _;
+use skep_bundle::route::Transport;
 use skep_channel::{DIAGNOSIS_BYTES_MAX, REPORTS_DIR, blob_path, order_path};
-use skep_types::site::{BLOB_PATH, ORDER_PATH, REPORT_PATH, STATUS_PATH, SiteStatus};
+use skep_types::site::{BLOB_PATH, ORDER_PATH, REPORT_PATH, SiteStatus};
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ const VERDICT_TIMEOUT: Duration = Duration::from_secs(1800);
 ///
 /// # Errors
 /// There is no such channel, the leader refuses one of its files, or a job fails.
-pub(super) fn serve(api: &LocalApi, name: &str, stick: &Mounted) -> Result<(), String> {
+pub(super) fn serve(api: &OwnSocket, name: &str, stick: &Mounted) -> Result<(), String> {
     let mut refusals = Vec::new();
     let mut channels = find_channels(stick.path(), name);
     // Of several copies, the leader refuses those that are older than one before them.
@@ -93,24 +93,28 @@ fn find_channels(top: &Path, name: &str) -> Vec<PathBuf> {
     dirs
 }
 
-fn send(api: &LocalApi, channel: &Path, path: &str, route: &str) -> Result<(), String> {
-    let sent = api.post(route, Box::new(open(channel, path)?));
+fn send(api: &OwnSocket, channel: &Path, path: &str, route: &str) -> Result<(), String> {
+    let sent = Transport::post(&api.client(), route, Box::new(open(channel, path)?));
     sent.map(drop).map_err(|failure| failure.message)
 }
 
 /// Sends the files that the leader lacks, until its jobs have their verdicts or wait for a window.
-fn follow(api: &LocalApi, channel: &Path) -> Result<(), String> {
+fn follow(api: &OwnSocket, channel: &Path) -> Result<(), String> {
     let mut deadline = Instant::now() + VERDICT_TIMEOUT;
     let mut shown = String::new();
     while Instant::now() < deadline {
         // An upgrade restarts the agents.
-        let status = api.get::<SiteStatus>(STATUS_PATH).and_then(|status| {
-            if status.name.is_empty() {
-                Err("the leader has changed".to_owned())
-            } else {
-                Ok(status)
-            }
-        });
+        let status = api
+            .client()
+            .site_status()
+            .map_err(|error| error.message)
+            .and_then(|status| {
+                if status.name.is_empty() {
+                    Err("the leader has changed".to_owned())
+                } else {
+                    Ok(status)
+                }
+            });
         let line = status
             .as_ref()
             .map_or_else(String::clone, |status| status.summary.join(", "));
@@ -127,7 +131,7 @@ fn follow(api: &LocalApi, channel: &Path) -> Result<(), String> {
                 let sent = send(api, channel, &blob_path(&blob.digest)?, BLOB_PATH);
                 // The server may have been faster, or a new leader may need the file.
                 let is_still_missing = || {
-                    let status = api.get::<SiteStatus>(STATUS_PATH);
+                    let status = api.client().site_status();
                     status.is_ok_and(|status| status.missing == Some(blob))
                 };
                 if sent.is_err() && is_still_missing() {
@@ -145,8 +149,13 @@ fn follow(api: &LocalApi, channel: &Path) -> Result<(), String> {
     ))
 }
 
-fn write_report(api: &LocalApi, name: &str, stick: &Mounted, channel: &Path) -> Result<(), String> {
-    let response = api.post(REPORT_PATH, Box::new(io::empty()));
+fn write_report(
+    api: &OwnSocket,
+    name: &str,
+    stick: &Mounted,
+    channel: &Path,
+) -> Result<(), String> {
+    let response = Transport::post(&api.client(), REPORT_PATH, Box::new(io::empty()));
     let mut response = response
         .map_err(|failure| failure.message)?
         .take(DIAGNOSIS_BYTES_MAX as u64);

@@ -7,7 +7,7 @@ use super::problems::Topic;
 use super::record::{Founded, Record, Stage};
 use super::second_founder::is_in;
 use super::{Agent, Shared};
-use crate::bundles::{self, LocalApi, Rollout, file_name};
+use crate::bundles::{self, OwnSocket, Rollout, file_name};
 use backon::{ExponentialBuilder, Retryable as _};
 use skep_backend::Leadership;
 use skep_base::disk;
@@ -199,7 +199,7 @@ async fn attempt(
     passphrase: Option<&str>,
 ) -> Result<()> {
     let no_socket = || Error::invalid("the agent has no unix:// address in --host");
-    let api = LocalApi::new(flags).ok_or_else(no_socket)?;
+    let api = OwnSocket::new(flags).ok_or_else(no_socket)?;
     let mut request = bundles::unattended(bundle, Step::Accepted);
     if let Some(passphrase) = passphrase {
         request.passphrases = Passphrase::new(passphrase.as_bytes()).forms();

@@ -4,7 +4,7 @@
 use super::Shared;
 use super::problems::Topic;
 use super::record::{Founded, Record, Stage};
-use crate::bundles::LocalApi;
+use crate::bundles::OwnSocket;
 use crate::host::addresses;
 use crate::swarm::{Enrolment, Swarm};
 use skep_base::backoff::Backoff;
@@ -165,7 +165,7 @@ impl Attempts<'_> {
         {
             return Ok(());
         }
-        let api = LocalApi::new(self.flags);
+        let api = OwnSocket::new(self.flags);
         let api =
             api.ok_or_else(|| Error::invalid("the agent has no unix:// address in --host"))?;
         let backup = self.shared.dir.join(BACKUP_FILE);

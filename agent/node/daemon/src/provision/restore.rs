@@ -1,7 +1,7 @@
 //! Restores a swarm from the backup on a founder's card, through the routes that `swarm init
 //! --restore` uses.
 
-use crate::bundles::LocalApi;
+use crate::bundles::OwnSocket;
 use skep_backup::reader::Locked;
 use skep_backup::restore::{Event, Restore};
 use skep_bundle::passphrase::Passphrase;
@@ -9,12 +9,12 @@ use std::fs::File;
 use std::path::Path;
 
 /// Blocks.
-pub(super) fn restore(api: &LocalApi, path: &Path, passphrase: &str) -> Result<(), String> {
+pub(super) fn restore(api: &OwnSocket, path: &Path, passphrase: &str) -> Result<(), String> {
     let name = path.display().to_string();
     let file = File::open(path).map_err(|error| format!("read {name}: {error}"))?;
     let backup = Locked::read(&name, Box::new(file))?;
     let restore = Restore {
-        node: api,
+        node: &api.client(),
         init: "",
         skips_images: false,
         skips_volumes: false,

@@ -4,17 +4,14 @@
 
 use super::problems::Topic;
 use super::{Shared, keys};
-use crate::bundles::LocalApi;
+use crate::bundles::OwnSocket;
 use crate::engine_handle::EngineHandle;
 use skep_base::backoff::Backoff;
 use skep_base::disk::io_error;
 use skep_base::provision::SITE_FILE;
 use skep_base::threads::unblock;
-use skep_bundle::route::Transport as _;
 use skep_provision::flags::Flags;
-use skep_types::site::SITE_PATH;
 use smol::Timer;
-use std::io::Cursor;
 use std::time::Duration;
 
 /// The first pause after a failure, such as an election. It doubles.
@@ -32,7 +29,7 @@ async fn try_enrol(shared: &Shared, flags: &Flags, engine: &EngineHandle) -> Res
     let Some(text) = unblock(move || skep_provision::keys::read_site(&dir)).await? else {
         return Ok(());
     };
-    let api = LocalApi::new(flags).ok_or("the agent has no unix:// address in --host")?;
+    let api = OwnSocket::new(flags).ok_or("the agent has no unix:// address in --host")?;
     let waiting = format!("{SITE_FILE} is not used until this node is a manager");
     if !engine.view(|view| view.is_manager()).await {
         shared.problems.set(Topic::Site, waiting).await;
@@ -42,9 +39,9 @@ async fn try_enrol(shared: &Shared, flags: &Flags, engine: &EngineHandle) -> Res
         .await;
     let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
     loop {
-        let api = api.clone();
-        let body = Box::new(Cursor::new(text.clone()));
-        let Err(failure) = unblock(move || api.post(SITE_PATH, body).map(drop)).await else {
+        let client = api.client();
+        let enrolment = text.clone();
+        let Err(failure) = unblock(move || client.enrol_site(enrolment)).await else {
             break;
         };
         let reason = format!("this swarm is no site yet: {}", failure.message);

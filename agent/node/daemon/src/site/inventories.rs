@@ -8,7 +8,7 @@ use skep_base::threads::unblock;
 use skep_control::model::Millis;
 use skep_control::model::os::OsUpdate;
 use skep_control::model::site::Board;
-use skep_types::os::{BOARDS_PATH, BoardSystem};
+use skep_types::os::BoardSystem;
 
 /// How long an inventory is used, in ms. Only a change by hand makes it wrong within that time.
 const AGE_MS_MAX: u64 = 86_400_000;
@@ -35,7 +35,7 @@ pub(super) async fn add_to(leadership: &SiteLeadership, mut boards: Vec<Board>) 
     };
     if !is_current(&lock(&leadership.memory).inventories)
         && let Some(api) = leadership.api.clone()
-        && let Ok(systems) = unblock(move || api.get(BOARDS_PATH)).await
+        && let Ok(systems) = unblock(move || api.client().board_systems()).await
     {
         lock(&leadership.memory).inventories = Inventories {
             systems,

@@ -3,11 +3,11 @@
 
 use super::SiteLeadership;
 use super::facts::Snapshot;
-use crate::bundles::{LocalApi, Rollout, os_release};
+use crate::bundles::{OwnSocket, Rollout, os_release};
 use skep_base::boot_loop;
 use skep_base::error::Result;
 use skep_base::threads::unblock;
-use skep_bundle::route::{self, Transport as _};
+use skep_bundle::route;
 use skep_control::engine::Request;
 use skep_control::model::UpgradeSpec;
 use skep_control::model::os::OsRelease;
@@ -18,10 +18,7 @@ use skep_images::bundle::Bundle;
 use skep_types::bundle::{BundleOrigin, Cause, DeployRequest, Failure, Step};
 use skep_types::os::OsUpload;
 use std::fs::File;
-use std::io::Cursor;
 use std::path::Path;
-
-const UPGRADE_PATH: &str = "/skep/v1/upgrade";
 
 fn refusal(message: impl ToString) -> Failure {
     Failure::new(Cause::Refused, message.to_string())
@@ -31,7 +28,7 @@ fn refusal(message: impl ToString) -> Failure {
 async fn run(
     leadership: &SiteLeadership,
     name: String,
-    job: impl FnOnce(&LocalApi, &super::Blobs) -> Result<Outcome, Failure> + Send + 'static,
+    job: impl FnOnce(&OwnSocket, &super::Blobs) -> Result<Outcome, Failure> + Send + 'static,
 ) -> Outcome {
     let Some(api) = leadership.api.clone() else {
         return Outcome::Refused("the leader's agent has no unix:// address in --host".to_owned());
@@ -59,7 +56,7 @@ pub(super) async fn deploy(leadership: &SiteLeadership, site: &Site, blob: Blob)
 }
 
 fn send_bundle(
-    api: &LocalApi,
+    api: &OwnSocket,
     path: &Path,
     blob: Blob,
     deployment: Deployment,
@@ -81,7 +78,11 @@ fn send_bundle(
     };
     // The whole bundle has the same stack, so its download would not cure a refusal of that.
     if is_delta {
-        route::check(api, &Bundle::open(path, &[]).map_err(refusal)?, &request)?;
+        route::check(
+            &api.client(),
+            &Bundle::open(path, &[]).map_err(refusal)?,
+            &request,
+        )?;
     }
     match Rollout::start(api, path, request) {
         Ok(rollout) => {
@@ -109,13 +110,10 @@ pub(super) async fn upgrade(leadership: &SiteLeadership, spec: UpgradeSpec) -> O
         for archive in &spec.archives {
             let path = blobs.path(&archive.digest).map_err(refusal)?;
             let file = File::open(path).map_err(refusal)?;
-            api.post(
-                &format!("{UPGRADE_PATH}/archives/{}", archive.digest),
-                Box::new(file),
-            )?;
+            api.client()
+                .upload_release_archive(&archive.digest, Box::new(file))?;
         }
-        let body = serde_json::to_vec(&spec).map_err(refusal)?;
-        api.post(UPGRADE_PATH, Box::new(Cursor::new(body)))?;
+        api.client().start_upgrade(&spec)?;
         Ok(Outcome::Upgrading)
     })
     .await

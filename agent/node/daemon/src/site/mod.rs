@@ -28,7 +28,7 @@ mod source;
 
 pub(crate) use source::OrderSource;
 
-use crate::bundles::LocalApi;
+use crate::bundles::OwnSocket;
 use crate::engine_handle::EngineHandle;
 use crate::health::Health;
 use crate::stacks::StackDeployer;
@@ -67,7 +67,7 @@ pub(crate) struct SiteLeadership {
     health: Arc<Health>,
     run_dir: PathBuf,
     blobs: Blobs,
-    api: Option<LocalApi>,
+    api: Option<OwnSocket>,
     memory: Mutex<Memory>,
     /// Signals that a file from a stick is stored, or that a command has ended.
     wake: Sender<()>,
@@ -103,7 +103,7 @@ impl SiteLeadership {
             health,
             run_dir: flags.run_dir.clone(),
             blobs: Blobs::new(&flags.data_dir),
-            api: LocalApi::new(flags),
+            api: OwnSocket::new(flags),
             memory: Mutex::default(),
             wake,
             woken,
