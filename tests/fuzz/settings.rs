@@ -6,7 +6,7 @@ use libfuzzer_sys::fuzz_target;
 use skep_ca::JoinToken;
 
 fuzz_target!(|bytes: &[u8]| {
-    let text = skep_units::text::decode(bytes);
+    let text = skep_units::text::decode_marking(bytes);
     let (_, mistakes) = skep_provision::settings::parse(&text);
     let lines = 1..=text.split('\n').count();
     assert!(mistakes.iter().all(|mistake| lines.contains(&mistake.line)));

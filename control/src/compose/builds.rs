@@ -70,9 +70,9 @@ pub(super) fn expand(build: &mut Node, is_compose: bool, dropped: &mut DroppedKe
 }
 
 /// Applies the directory and the variables of the service's own file.
-pub(super) fn resolve(build: &mut Build, context: &Surroundings) {
+pub(super) fn resolve(build: &mut Build, context: &Surroundings) -> Result<(), ComposeError> {
     if build.is_empty() {
-        return;
+        return Ok(());
     }
     let folder = Value::text(&context.folder);
     build.extensions.set(&kept_key(FOLDER), folder);
@@ -83,9 +83,15 @@ pub(super) fn resolve(build: &mut Build, context: &Surroundings) {
     }
     // An argument without a value takes the variable's, which may come from `.env`.
     let unset = build.args.0.iter().filter(|(_, value)| value.is_none());
-    let values = unset.filter_map(|(name, _)| Some((name, Value::text(context.variable(name)?))));
+    let mut values = Vec::new();
+    for (name, _) in unset {
+        if let Some(value) = context.passed_variable(name)? {
+            values.push((name, Value::text(value)));
+        }
+    }
     let values = Value::map(values);
     build.extensions.set(&kept_key("args"), values);
+    Ok(())
 }
 
 fn context_path(path: &str, context: &Surroundings) -> String {

@@ -14,6 +14,16 @@ pub fn decode(bytes: &[u8]) -> String {
     skep_units::text::transcode(bytes, UNDECODABLE)
 }
 
+/// Refuses the value of a variable of the shell in which [`decode`] has marked bytes.
+pub fn check_variable(name: &str, value: &str) -> Result<(), String> {
+    if value.contains(UNDECODABLE) {
+        return Err(format!(
+            "the shell's variable {name} is not UTF-8: set it in UTF-8"
+        ));
+    }
+    Ok(())
+}
+
 /// Returns the line and column of a byte offset.
 pub(super) fn position_at(text: &str, offset: usize) -> Position {
     let before = &text[..offset];

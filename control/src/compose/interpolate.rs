@@ -5,7 +5,7 @@
 //! In a default, `docker stack` substitutes only `${...}`, and Compose everything.
 
 use super::Dialect;
-use super::encoding::{SAVE_AS_UTF8, UNDECODABLE};
+use super::encoding::UNDECODABLE;
 use super::error::ComposeError;
 use super::site_variables;
 use super::variable_uses::{Read, VariableState};
@@ -34,7 +34,8 @@ pub(super) fn interpolate(
             let expanded = substitute(text, dialect, lookup);
             let expanded = expanded.map_err(|message| ComposeError::new(position, message))?;
             if expanded.text.contains(UNDECODABLE) {
-                let message = format!("uses a variable whose value in .env {SAVE_AS_UTF8}");
+                let message =
+                    "uses a variable of the shell or of .env that is not UTF-8: set it in UTF-8";
                 return Err(ComposeError::new(position, message));
             }
             warnings.extend(

@@ -74,7 +74,7 @@ pub use bundled::BundleSettings;
 pub use client_keys::{CLIENT_KEYS, ClientKeys, WatchRule};
 pub use dialect::{Dialect, Header};
 pub use docker_keys::Ineffective;
-pub use encoding::decode;
+pub use encoding::{check_variable, decode};
 pub use error::{ComposeError, Position};
 #[doc(hidden)]
 pub use extensions::RESTART_WITH_KEY;
@@ -164,6 +164,14 @@ impl Surroundings {
 
     fn variable(&self, name: &str) -> Option<String> {
         self.environment.get(name).cloned()
+    }
+
+    /// Returns a variable whose value goes into the stack as it is. It must have decoded.
+    fn passed_variable(&self, name: &str) -> Result<Option<String>, ComposeError> {
+        let value = self.variable(name);
+        check_variable(name, value.as_deref().unwrap_or_default())
+            .map_err(|message| ComposeError::new(Position::default(), message))?;
+        Ok(value)
     }
 
     /// Returns the context for one file: its own directory, and its own variables as defaults.
@@ -387,7 +395,7 @@ fn build_stack(
         }
         let environment = service.environment.0.iter_mut();
         for (name, value) in environment.filter(|(_, value)| value.is_none()) {
-            *value = context.variable(name);
+            *value = context.passed_variable(name)?;
         }
     }
     Ok(stack)

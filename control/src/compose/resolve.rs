@@ -91,14 +91,14 @@ pub(super) fn resolve_file(
         content.file = expand_home(&content.file, context);
         object.resolve_source(content, &context.folder)?;
         let variable = &mut content.environment;
-        variable.value = context.variable(&variable.name);
+        variable.value = context.passed_variable(&variable.name)?;
     }
     for (name, service) in &mut stack.services {
         let env_files = service.env_file.0.iter_mut().map(|file| &mut file.path);
         for path in env_files.chain(&mut service.label_file.0) {
             *path = expand_home(path, context);
         }
-        builds::resolve(&mut service.build, context);
+        builds::resolve(&mut service.build, context)?;
         resolve_bind_mounts(service, context, warnings)
             .map_err(|error| error.within("volumes").within(name).within("services"))?;
         let ports = service.ports.0.iter();
@@ -385,7 +385,7 @@ fn apply_env_files(
                 .add(name, state, UsePlace::in_environment(key, Some(name)));
         }
         if value.as_ref().is_none_or(|it| it.is_empty() && !is_compose)
-            && let Some(client_value) = context.variable(name)
+            && let Some(client_value) = context.passed_variable(name)?
         {
             *value = Some(client_value);
         }

@@ -50,6 +50,31 @@ fn load_service(fields: &str) -> Service {
 }
 
 #[test]
+fn a_variable_that_is_not_utf8_is_refused_only_where_it_is_used() {
+    let load = |fields: &str, more: &str| {
+        let mut context = test_context();
+        let environment = &mut context.environment;
+        environment.insert("ROOM".to_owned(), decode(b"K\xfcche"));
+        let file = File {
+            name: "a.yml".to_owned(),
+            text: format!("services:\n  web:\n    image: web\n    {fields}\n{more}"),
+            ..File::default()
+        };
+        read(&[file], context)?.finish(&BTreeMap::new()).map(drop)
+    };
+    load("environment: [TAG]", "").unwrap();
+    for (fields, more) in [
+        ("hostname: $ROOM", ""),
+        ("environment: [ROOM]", ""),
+        ("build: {context: ., args: [ROOM]}", ""),
+        ("secrets: [s]", "secrets: {s: {environment: ROOM}}"),
+    ] {
+        let error = load(fields, more).unwrap_err().to_string();
+        assert!(error.contains("is not UTF-8"), "{fields}: {error}");
+    }
+}
+
+#[test]
 fn errors_give_the_position_the_field_and_a_fix() {
     let service = |fields: &str| load_error(&format!("services:\n  web:\n    {fields}\n"));
     for (fields, message) in [

@@ -115,7 +115,8 @@ impl TlsConfigs {
             return Ok(builder.with_no_client_auth());
         };
         let key = certificate.with_extension("key");
-        let text = skep_text_file::read_text(&key).map_err(rustls::pki_types::pem::Error::Io);
+        let text =
+            skep_text_file::read_text_marking(&key).map_err(rustls::pki_types::pem::Error::Io);
         let secret = text.and_then(|text| PrivateKeyDer::from_pem_slice(text.as_bytes()));
         let secret = secret.map_err(|e| {
             let name = certificate.display();
@@ -172,7 +173,7 @@ fn invalid(path: &Path, reason: &dyn std::fmt::Display) -> Error {
 }
 
 fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    let text = skep_text_file::read_text(path).map_err(|e| invalid(path, &e))?;
+    let text = skep_text_file::read_text_marking(path).map_err(|e| invalid(path, &e))?;
     let all: Result<_, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     all.map_err(|e| invalid(path, &e))
 }

@@ -158,6 +158,21 @@ fn a_refused_restore_or_backup_changes_nothing() {
     let whole = fs::read(&file).unwrap();
     skep(manager, "swarm backup").fails_with("-o FILE");
     try_backup(manager, &file, "\n").fails_with("the passphrase is empty");
+    let unfit = manager.dir().join("unfit");
+    // The first is `пароль` in CP1251, which would give the same key as `привет` does.
+    for (content, reason) in [
+        (&b"\xef\xe0\xf0\xee\xeb\xfc"[..], "is not UTF-8"),
+        (&[b'a'; 5000], "has more than 4096 bytes"),
+    ] {
+        fs::write(&unfit, content).unwrap();
+        let flags = format!(
+            "-o {} --passphrase-file {}",
+            file.display(),
+            unfit.display()
+        );
+        skep(manager, &format!("swarm backup {flags}"))
+            .fails_with(&format!("unfit: the passphrase {reason}"));
+    }
     assert_eq!(fs::read(&file).unwrap(), whole);
 
     restore(blank, &other, "").fails_with("no such file");

@@ -204,6 +204,7 @@ fn run_helper(helper: &str, action: &str, input: &str) -> CliResult<Option<Strin
     let output = child.wait_with_output().map_err(|e| failed(&e))?;
     let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     match output.status.success() {
+        true if str::from_utf8(&output.stdout).is_err() => Err(failed(&"its answer is not UTF-8")),
         true => Ok(Some(text)),
         false if text.contains("credentials not found") => Ok(None),
         false => Err(failed(&text)),

@@ -34,12 +34,26 @@ use skep_console::sys;
 /// Runs the client with the process's arguments, the program name first.
 /// Must be called before any thread exists: attaching masks signals.
 pub fn main(args: Vec<OsString>) -> ExitCode {
-    let mut argv = args.into_iter().map(|a| a.to_string_lossy().into_owned());
-    let program = argv
-        .next()
-        .map_or_else(|| "skep".to_owned(), |path| program_name(&path));
-    let argv: Vec<String> = argv.collect();
-    sys::with_terminal(|| skep_console::exit::report(run(&program, &argv)))
+    let mut args = args.into_iter();
+    let program = args.next().map_or_else(
+        || "skep".to_owned(),
+        |path| program_name(&path.to_string_lossy()),
+    );
+    let argv = decode_arguments(args);
+    sys::with_terminal(|| skep_console::exit::report(argv.and_then(|argv| run(&program, &argv))))
+}
+
+/// The error does not show the argument, which may be a password.
+fn decode_arguments(args: impl Iterator<Item = OsString>) -> CliResult<Vec<String>> {
+    let decode = |(number, argument): (usize, OsString)| {
+        argument.into_string().map_err(|_| {
+            format!(
+                "argument {number} is not UTF-8: save the script as UTF-8, or use a UTF-8 locale"
+            )
+            .into()
+        })
+    };
+    (1..).zip(args).map(decode).collect()
 }
 
 fn program_name(path: &str) -> String {

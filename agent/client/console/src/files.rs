@@ -30,9 +30,14 @@ pub fn read(path: &str, limit: u64) -> CliResult<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Like [`read`], for text that any editor may have saved.
+/// Like [`read`], for text that any editor may have saved. Refuses more than `limit` bytes.
 pub fn read_text(path: &str, limit: u64) -> CliResult<String> {
-    Ok(skep_units::text::decode(&read(path, limit)?))
+    let name = if path == "-" { "standard input" } else { path };
+    let bytes = read(path, limit + 1)?;
+    if bytes.len() as u64 > limit {
+        return Err(format!("{name} has more than {limit} bytes: is it the right file?").into());
+    }
+    skep_units::text::decode(&bytes).map_err(|error| format!("{name}: {error}").into())
 }
 
 /// Copies a download to a file, or to standard output if `output` is empty. The file is created
@@ -61,6 +66,21 @@ pub fn write_to(from: &mut impl io::Read, output: &str) -> CliResult {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn text_is_neither_repaired_nor_cut() {
+        let path = std::env::temp_dir().join(format!("skep-text-{}", std::process::id()));
+        let name = path.to_str().unwrap();
+        let read = |bytes: &[u8]| {
+            std::fs::write(&path, bytes).unwrap();
+            read_text(name, 5).map_err(|exit| exit.message)
+        };
+        assert_eq!(read(b"12345").unwrap(), "12345");
+        assert!(read(b"123456").unwrap_err().contains("more than 5 bytes"));
+        let refusal = format!("{name}: line 1 is not UTF-8: save the file as UTF-8");
+        assert_eq!(read(b"K\xfcche"), Err(refusal));
+        std::fs::remove_file(path).unwrap();
+    }
 
     #[test]
     fn writes_a_download_of_any_length() {

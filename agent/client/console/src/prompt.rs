@@ -41,6 +41,11 @@ pub fn read_password(prompt: &str) -> CliResult<String> {
         let _ = saved.apply();
         exit::print_line("")?;
     }
-    read?;
+    read.map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidData => {
+            "standard input is not UTF-8: save the file as UTF-8, or use a UTF-8 locale".to_owned()
+        }
+        _ => format!("read standard input: {error}"),
+    })?;
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }

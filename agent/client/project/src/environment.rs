@@ -18,11 +18,12 @@ impl Environment {
 
     /// Completes a bare `NAME` of the command line to `NAME=VALUE`. A name that is not set stays bare,
     /// and an argument that has a value stays as it is.
-    pub fn complete(&self, argument: &str) -> String {
-        match self.variables.get(argument) {
-            Some(value) => format!("{argument}={value}"),
-            None => argument.to_owned(),
-        }
+    pub fn complete(&self, argument: &str) -> Result<String, String> {
+        let Some(value) = self.variables.get(argument) else {
+            return Ok(argument.to_owned());
+        };
+        skep_control::compose::check_variable(argument, value)?;
+        Ok(format!("{argument}={value}"))
     }
 }
 

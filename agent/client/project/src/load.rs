@@ -387,8 +387,12 @@ fn chosen_env_files(named: &[String]) -> Vec<String> {
     }
 }
 
+/// Marks the bytes that are not UTF-8, so that a stack file that uses such a variable is refused.
 fn shell_variables() -> BTreeMap<String, String> {
-    let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+    let text = |text: std::ffi::OsString| {
+        text.into_string()
+            .unwrap_or_else(|text| compose::decode(text.as_encoded_bytes()))
+    };
     std::env::vars_os()
         .map(|(name, value)| (text(name), text(value)))
         .collect()

@@ -22,19 +22,20 @@ pub struct Trial {
 pub fn read_spec(paths: &[String], trial: Trial) -> CliResult<UpgradeSpec> {
     let first = Path::new(paths.first().map_or("", String::as_str));
     let defaults = UpgradeSpec::default();
-    let signature = read_optional(&first.with_file_name("SHA256SUMS.minisig"))?;
-    let checksums = read_optional(&first.with_file_name("SHA256SUMS"))?;
+    let signature_path = first.with_file_name("SHA256SUMS.minisig");
+    let signature = text_of(&signature_path, &read_optional(&signature_path)?)?;
+    let checksums_path = first.with_file_name("SHA256SUMS");
+    let checksums = read_optional(&checksums_path)?;
     // A signature covers the bytes. Without one they may be made plain, for nodes that read no other
     // encoding or case.
-    let checksums = match String::from_utf8(checksums) {
-        Ok(text) if !signature.is_empty() => text,
-        Ok(text) => decode(text.as_bytes()).to_lowercase(),
-        Err(error) => decode(error.as_bytes()).to_lowercase(),
+    let checksums = match str::from_utf8(&checksums) {
+        Ok(text) if !signature.is_empty() => text.to_owned(),
+        _ => text_of(&checksums_path, &checksums)?.to_lowercase(),
     };
     let mut spec = UpgradeSpec {
         archives: Vec::new(),
         checksums,
-        signature: decode(&signature).to_string(),
+        signature,
         timeout_seconds: trial.timeout_seconds.unwrap_or(defaults.timeout_seconds),
         monitor_seconds: trial.monitor_seconds.unwrap_or(defaults.monitor_seconds),
     };
@@ -53,6 +54,10 @@ pub fn read_spec(paths: &[String], trial: Trial) -> CliResult<UpgradeSpec> {
         });
     }
     Ok(spec)
+}
+
+fn text_of(path: &Path, bytes: &[u8]) -> Result<String, String> {
+    decode(bytes).map_err(|error| format!("{}: {error}", path.display()))
 }
 
 /// Returns a file's content, or nothing if it does not exist.

@@ -6,7 +6,7 @@
 use crate::directory::{Directory, failed, write_private};
 use crate::server::Server;
 use crate::unseen::Unseen;
-use backon::{BackoffBuilder as _, ConstantBuilder};
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use skep_base::disk::Durability;
 use skep_channel::{Revisions, SharedKey};
 use skep_console::exit::{self, CliResult, Exit};
@@ -24,8 +24,9 @@ pub(crate) const REKEYED_FORMAT: u32 = 3;
 const REKEYED_KEY_FORMAT: u32 = 2;
 /// The pauses before a command starts again after another has overtaken it. Their jitter keeps the
 /// two from meeting again.
-const RESTARTS: ConstantBuilder = ConstantBuilder::new()
-    .with_delay(Duration::from_millis(400))
+const RESTARTS: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(125))
+    .with_max_delay(Duration::from_millis(500))
     .with_jitter()
     .with_max_times(20);
 /// The most moves of the channel that one command follows.
@@ -122,7 +123,9 @@ pub(crate) fn read_key(dir: &Path) -> CliResult<Option<SharedKey>> {
         return Ok(None);
     }
     let bytes = fs::read(&path).map_err(failed("read", &path))?;
-    match serde_json::from_str::<SharedKey>(&skep_units::text::decode(&bytes)) {
+    let text = skep_units::text::decode(&bytes);
+    let text = text.map_err(|error| format!("{}: {error}", path.display()))?;
+    match serde_json::from_str::<SharedKey>(&text) {
         Ok(key) if matches!(key.skep_sites_key, 1 | REKEYED_KEY_FORMAT) => Ok(Some(key)),
         _ => Err(format!(
             "{} is damaged, or of a newer skep: copy it again from a colleague",

@@ -211,18 +211,10 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
     if bytes.starts_with(b"PK\x03\x04") {
         return Err("it is a workbook: save its sheet as \"CSV UTF-8\"".to_owned());
     }
-    let text = skep_units::text::decode(bytes);
-    // The file does not name its Windows code page, and a guess would deploy wrong letters.
-    match text
-        .lines()
-        .position(|line| line.contains(char::REPLACEMENT_CHARACTER))
-    {
-        Some(index) => Err(format!(
-            "line {} is not UTF-8: save the file as \"CSV UTF-8\"",
-            index + 1
-        )),
-        None => Ok(text),
-    }
+    skep_units::text::decode(bytes).map_err(|error| {
+        let line = error.line;
+        format!("line {line} is not UTF-8: save the file as \"CSV UTF-8\"")
+    })
 }
 
 /// Returns the rows by the delimiter that gives the first of them a column of names, and that column.

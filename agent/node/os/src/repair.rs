@@ -66,7 +66,7 @@ impl Found {
 
     fn store(&self, bytes: &[u8]) -> Result<StoredProfile, String> {
         keyfile::check_name(&self.name)?;
-        let written = skep_units::text::decode(bytes);
+        let written = skep_units::text::decode(bytes).map_err(|error| error.to_string())?;
         let mut profile = Keyfile::parse_written(&written)?.stored(&self.name, PRIORITY);
         nmcli::verify_each_line(&profile.text, &written)?;
         // It must also win over an earlier repair, unless its owner has chosen a priority.
@@ -88,7 +88,8 @@ impl Found {
         let bytes = read(&self.path)?;
         let signature = read(&self.path.with_added_extension("minisig"))
             .map_err(|reason| format!("it needs a signature: {reason}"))?;
-        let signature = skep_units::text::decode(&signature);
+        let signature = skep_units::text::decode(&signature)
+            .map_err(|error| format!("its signature: {error}"))?;
         if !keys
             .iter()
             .any(|key| key.verify(&bytes, &signature).is_ok())

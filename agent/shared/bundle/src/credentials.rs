@@ -112,7 +112,7 @@ impl Credential {
         match bytes {
             // PowerShell's `>` writes UTF-16.
             [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
-                Self::in_text(skep_units::text::decode(bytes).as_bytes())
+                Self::in_text(skep_units::text::decode_marking(bytes).as_bytes())
             }
             _ => Self::in_text(bytes),
         }

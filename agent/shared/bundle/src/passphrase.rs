@@ -8,6 +8,7 @@ use ring::pbkdf2;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::io::{self, Read};
 use std::num::NonZeroU32;
 
 /// OWASP's recommendation for PBKDF2 with SHA-256. Takes half a second on a small node.
@@ -48,21 +49,70 @@ struct EncryptedSecrets {
 }
 
 /// A passphrase as the user gave it.
+///
+/// Version 0.5.0 sealed with any file: it took the first [`PASSPHRASE_BYTES_MAX`] bytes, and made
+/// U+FFFD of those that did not decode. Such a file still opens what it has sealed, but seals
+/// nothing new, because other files give the same key.
 pub struct Passphrase {
-    /// Seals new files.
+    /// The form that is tried first. For anything new, use [`Self::for_sealing`].
     pub text: String,
     /// What 0.2.0 and older, which decoded no file, may have sealed with.
     undecoded: String,
+    /// Its file goes on after the bytes that were read.
+    is_cut: bool,
+}
+
+/// Why a passphrase seals nothing new.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UnfitPassphrase {
+    #[error(
+        "the passphrase is not UTF-8, so other passphrases would open what it seals: save it as UTF-8"
+    )]
+    NotText,
+    #[error(
+        "the passphrase has more than {PASSPHRASE_BYTES_MAX} bytes: give a file that has nothing else"
+    )]
+    TooLong,
 }
 
 impl Passphrase {
     pub fn new(bytes: &[u8]) -> Self {
-        let text = skep_units::text::decode(bytes).trim().to_owned();
+        let text = skep_units::text::decode_marking(bytes).trim().to_owned();
         let undecoded = match String::from_utf8_lossy(bytes).trim() {
             same if same == text => format!("\u{feff}{text}"),
             other => other.to_owned(),
         };
-        Self { text, undecoded }
+        Self {
+            text,
+            undecoded,
+            is_cut: false,
+        }
+    }
+
+    /// Reads a passphrase's file, which may be endless.
+    pub fn read(file: impl Read) -> io::Result<Self> {
+        let mut bytes = Vec::new();
+        file.take(PASSPHRASE_BYTES_MAX + 1)
+            .read_to_end(&mut bytes)?;
+        let is_cut = bytes.len() as u64 > PASSPHRASE_BYTES_MAX;
+        bytes.truncate(PASSPHRASE_BYTES_MAX as usize);
+        Ok(Self {
+            is_cut,
+            ..Self::new(&bytes)
+        })
+    }
+
+    /// Returns the text with which a new backup, bundle or schedule is sealed.
+    pub fn for_sealing(&self) -> Result<&str, UnfitPassphrase> {
+        // A NUL shows UTF-32, or UTF-16 without its mark. Nobody could type that passphrase.
+        let is_text = !self.text.contains([char::REPLACEMENT_CHARACTER, '\0']);
+        if !is_text && !self.is_cut {
+            return Err(UnfitPassphrase::NotText);
+        }
+        if self.is_cut || self.text.len() as u64 > PASSPHRASE_BYTES_MAX {
+            return Err(UnfitPassphrase::TooLong);
+        }
+        Ok(&self.text)
     }
 
     /// Tries `open` with both forms. Returns its result and the form that worked.
@@ -125,6 +175,7 @@ pub fn decrypt_with_any(encrypted: &[u8], forms: &[String]) -> Result<Secrets, S
     let passphrase = Passphrase {
         text: form(0),
         undecoded: form(1),
+        is_cut: false,
     };
     passphrase.decrypt(encrypted)
 }
@@ -193,6 +244,34 @@ mod tests {
             assert!(opens(file, file) && !opens(b"b", file), "{file:?}");
         }
         assert!(opens(b"a", b"\xef\xbb\xbfa\r\n"));
+    }
+
+    #[test]
+    fn an_unfit_file_seals_nothing_but_opens_what_it_has_sealed() {
+        let secrets = Secrets::from([("password".to_owned(), vec![7])]);
+        let long = "a".repeat(PASSPHRASE_BYTES_MAX as usize);
+        let longer = format!("{long}b");
+        // Each file, with the text that 0.5.0 made of it. The first is `пароль` in CP1251.
+        for (file, sealed_with, reason) in [
+            (
+                &b"\xef\xe0\xf0\xee\xeb\xfc\r\n"[..],
+                "\u{fffd}".repeat(6),
+                UnfitPassphrase::NotText,
+            ),
+            (b"a\0b\0", "a\0b\0".to_owned(), UnfitPassphrase::NotText),
+            (longer.as_bytes(), long.clone(), UnfitPassphrase::TooLong),
+        ] {
+            let passphrase = Passphrase::read(file).unwrap();
+            assert_eq!(passphrase.for_sealing(), Err(reason));
+            let old = seal(&secrets, &sealed_with, NonZeroU32::MIN).unwrap();
+            assert_eq!(passphrase.decrypt(&old).unwrap(), secrets);
+        }
+        for text in ["пароль", &long] {
+            let passphrase = Passphrase::read(text.as_bytes()).unwrap();
+            assert_eq!(passphrase.for_sealing(), Ok(text));
+        }
+        let endless = Passphrase::read(io::repeat(b'a')).unwrap();
+        assert_eq!(endless.for_sealing(), Err(UnfitPassphrase::TooLong));
     }
 
     #[test]

@@ -28,10 +28,15 @@ pub struct StackFile {
     pub settings: BundleSettings,
 }
 
+fn as_text(stack: &[u8]) -> Result<&str, String> {
+    str::from_utf8(stack)
+        .map_err(|_| "the bundle's stack is not UTF-8: create the bundle again".to_owned())
+}
+
 impl StackFile {
     /// Refuses a stack that leaves variables to each site.
     pub fn parse(text: &[u8]) -> Result<Self, String> {
-        let open = compose::open_variables(&String::from_utf8_lossy(text));
+        let open = compose::open_variables(as_text(text)?);
         if !open.is_empty() {
             return Err(format!(
                 "the bundle leaves {} to each site: give it to \"skep sites release\", or create it \
@@ -44,7 +49,7 @@ impl StackFile {
 
     /// Returns the stack with one site's values.
     pub fn for_site(text: &[u8], values: &BTreeMap<String, String>) -> Result<Self, String> {
-        let filled = compose::fill_site_values(&String::from_utf8_lossy(text), values)?;
+        let filled = compose::fill_site_values(as_text(text)?, values)?;
         Self::parse_open(filled.as_bytes())
     }
 
@@ -58,7 +63,7 @@ impl StackFile {
         }
         let file = File {
             name: "the bundle's stack".to_owned(),
-            text: String::from_utf8_lossy(text).into_owned(),
+            text: as_text(text)?.to_owned(),
             ..File::default()
         };
         // The stack was resolved at creation, so the local environment must not affect it.

@@ -1,6 +1,6 @@
 //! Reads and checks the key files of a provisioning directory.
 
-use crate::read_text;
+use crate::{read_text, read_text_marking};
 use serde::{Deserialize, Serialize};
 use skep_base::disk::io_error;
 use skep_base::error::{Error, Result};
@@ -9,7 +9,7 @@ use skep_base::provision::{
 };
 use skep_ca::{JoinToken, RootCa};
 use skep_images::Digest;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
 /// The line at which the key begins in the founder's file.
@@ -44,14 +44,17 @@ pub fn hash(token: &JoinToken) -> String {
 
 /// Reads and checks the key files. `used` is the hash of the last token that was taken.
 pub fn read_card(dir: &Path, used: &str) -> Result<Card> {
-    let read = |name: &str| match read_text(&dir.join(name)) {
-        Ok(text) => Ok(Some(text)),
-        Err(e) if e.kind() == ErrorKind::NotFound => match crate::misnamed(dir, name) {
-            Some(advice) => Err(Error::invalid(advice)),
-            None => Ok(None),
-        },
-        Err(e) => Err(io_error("read", &dir.join(name), &e)),
-    };
+    let read_with =
+        |reader: fn(&Path) -> io::Result<String>, name: &str| match reader(&dir.join(name)) {
+            Ok(text) => Ok(Some(text)),
+            Err(e) if e.kind() == ErrorKind::NotFound => match crate::misnamed(dir, name) {
+                Some(advice) => Err(Error::invalid(advice)),
+                None => Ok(None),
+            },
+            Err(e) => Err(io_error("read", &dir.join(name), &e)),
+        };
+    let read = |name| read_with(read_text, name);
+    let read_passphrase = |name| read_with(read_text_marking, name);
     let Some(text) = read(TOKEN_FILE)? else {
         return Ok(Card::NoToken);
     };
@@ -67,14 +70,14 @@ pub fn read_card(dir: &Path, used: &str) -> Result<Card> {
     let backup = dir.join(BACKUP_FILE);
     let refuse = |why: String| Error::invalid(why).context(backup.display());
     let passphrase = match (skep_base::files::may_exist(&backup), &ca) {
-        (false, _) => read(PASSPHRASE_FILE)?,
+        (false, _) => read_passphrase(PASSPHRASE_FILE)?,
         (true, None) => {
             let missing = || {
                 refuse(format!(
                     "put its passphrase beside it, in the file {BACKUP_PASSPHRASE_FILE}"
                 ))
             };
-            Some(read(BACKUP_PASSPHRASE_FILE)?.ok_or_else(missing)?)
+            Some(read_passphrase(BACKUP_PASSPHRASE_FILE)?.ok_or_else(missing)?)
         }
         (true, Some(_)) => {
             return Err(refuse(format!(

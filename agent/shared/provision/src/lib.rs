@@ -27,7 +27,7 @@ pub fn check_settings(
     on_host: HostCheck,
 ) -> Result<(String, Settings), Vec<String>> {
     let path = dir.join(SETTINGS_FILE);
-    let text = read_text(&path).map_err(|error| {
+    let text = read_text_marking(&path).map_err(|error| {
         let advice = misnamed(dir, SETTINGS_FILE).filter(|_| !path.exists());
         vec![advice.unwrap_or_else(|| format!("{}: {error}", path.display()))]
     })?;
@@ -85,13 +85,25 @@ pub fn misnamed_archives(dir: &Path) -> Vec<String> {
 
 /// Reads a small text file that any editor may have saved.
 pub fn read_text(path: &Path) -> io::Result<String> {
+    check_small_file(path)?;
+    skep_text_file::read_text(path)
+}
+
+/// Like [`read_text`], but undecodable bytes become U+FFFD. The settings' parser allows that only in
+/// comments. A card's passphrase seals nothing, and must open what 0.5.0 sealed with the same file.
+pub fn read_text_marking(path: &Path) -> io::Result<String> {
+    check_small_file(path)?;
+    skep_text_file::read_text_marking(path)
+}
+
+fn check_small_file(path: &Path) -> io::Result<()> {
     // Opening a FIFO would block.
     let metadata = std::fs::metadata(path)?;
     if !metadata.is_file() || metadata.len() > FILE_BYTES_MAX {
         let message = format!("not a text file of at most {FILE_BYTES_MAX} bytes");
         return Err(io::Error::other(message));
     }
-    skep_text_file::read_text(path)
+    Ok(())
 }
 
 /// Returns whether a file with this name counts as a bundle. macOS writes `._NAME` beside each

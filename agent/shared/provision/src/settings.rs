@@ -99,7 +99,8 @@ impl Parser<'_> {
         entry: fn(&mut Self, &str, &Value<'_>) -> Checked,
     ) -> Checked {
         for (key, value) in table.as_table().ok_or("expected a [table]")? {
-            if let Err(reason) = entry(self, &key.name, value) {
+            let checked = decoded(&key.name).and_then(|name| entry(self, name, value));
+            if let Err(reason) = checked {
                 self.mistakes.push(Mistake {
                     line: self.line_at(key.span.start),
                     message: format!("{}: {reason}", key.name.escape_debug()),
@@ -204,13 +205,15 @@ fn list<'a, 'de>(value: &'a Value<'de>) -> &'a [Value<'de>] {
 }
 
 fn string<'a>(value: &'a Value<'_>) -> Checked<&'a str> {
-    match value.as_str() {
-        Some(text) if text.contains(char::REPLACEMENT_CHARACTER) => {
-            Err("the text is not UTF-8: save the file with that encoding".into())
-        }
-        Some(text) => Ok(text),
-        None => Err("expected text in quotes".into()),
+    decoded(value.as_str().ok_or("expected text in quotes")?)
+}
+
+/// Refuses the mark of undecodable bytes, which only a comment may have.
+fn decoded(text: &str) -> Checked<&str> {
+    if text.contains(char::REPLACEMENT_CHARACTER) {
+        return Err("the text is not UTF-8: save the file with that encoding".into());
     }
+    Ok(text)
 }
 
 fn scalar(value: &Value<'_>) -> Checked<String> {
@@ -245,7 +248,7 @@ fn addresses(value: &Value<'_>) -> Checked<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_units::text::decode;
+    use skep_units::text::decode_marking as decode;
 
     const GOOD: &str = "# caf\u{e9}\nhostname = \"pi-{mac}\"\n\
         manager-addresses = [\"10.0.0.1\", \"[fd00::1]:99\", \"a.local:2377\"]\n\
@@ -293,6 +296,8 @@ mod tests {
         }
         let latin1 = mistakes(&decode(b"# caf\xe9\n[labels]\nroom = \"caf\xe9\""));
         assert!(matches!(&latin1[..], [one] if one.starts_with("3 room: the text is not UTF-8")));
+        let latin1 = mistakes(&decode(b"[labels]\n\"caf\xe9\" = 1"));
+        assert!(matches!(&latin1[..], [one] if one.contains("the text is not UTF-8")));
     }
 
     #[test]

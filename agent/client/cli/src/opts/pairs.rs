@@ -1,5 +1,6 @@
 //! Parses `key=value` arguments and files for labels, options and environment variables.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 /// Converts arguments to a map. An argument without `=` gets an empty value.
@@ -17,14 +18,24 @@ pub(crate) fn to_map(args: &[String]) -> BTreeMap<String, String> {
 /// Collects variables from files and then from flags. A bare name takes its value from the client's
 /// environment. If it is unset there, a file's entry is dropped and a flag's stays bare.
 pub(crate) fn environment(files: &[String], args: &[String]) -> Result<Vec<String>, String> {
+    let undecodable = OnceCell::new();
+    let lookup = |name: &str| {
+        let value = std::env::var_os(name)?.into_string();
+        value.map_err(|_| undecodable.set(name.to_owned())).ok()
+    };
     let mut entries = Vec::new();
     for path in files {
-        entries.extend(read_env_file(path, &|name| std::env::var(name).ok())?);
+        entries.extend(read_env_file(path, &lookup)?);
     }
     for arg in args {
-        entries.push(resolve_variable(arg, &|name| std::env::var(name).ok())?);
+        entries.push(resolve_variable(arg, &lookup)?);
     }
-    Ok(entries)
+    match undecodable.get() {
+        Some(name) => Err(format!(
+            "the shell's variable {name} is not UTF-8: set it in UTF-8"
+        )),
+        None => Ok(entries),
+    }
 }
 
 /// Collects labels from files and then from flags.
@@ -106,11 +117,8 @@ fn parse_env_file(
     bytes: &[u8],
     lookup: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Vec<String>, String> {
-    const INVALID: char = '\u{ffff}';
-    let text = skep_units::text::transcode(bytes, INVALID);
-    if text.contains(INVALID) {
-        return Err(format!("env file {path} contains invalid utf8 bytes"));
-    }
+    let text = skep_units::text::decode(bytes)
+        .map_err(|error| format!("env file {path} contains invalid utf8 bytes: {error}"))?;
     let mut entries = Vec::new();
     for line in text.lines() {
         let line = line.trim_start();
@@ -131,10 +139,8 @@ fn parse_env_file(
                 "invalid env file ({path}): variable '{name}' contains whitespaces"
             ));
         }
-        match (value, lookup(name)) {
-            (Some(value), _) => entries.push(format!("{name}={value}")),
-            (None, Some(value)) => entries.push(format!("{name}={value}")),
-            (None, None) => {}
+        if let Some(value) = value.map(str::to_owned).or_else(|| lookup(name)) {
+            entries.push(format!("{name}={value}"));
         }
     }
     Ok(entries)

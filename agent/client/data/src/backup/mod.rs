@@ -260,7 +260,7 @@ fn record_backup(client: &Client, backup: &CompleteBackup) {
 
 /// Reads the passphrase. A person types it twice, because a typo would make the backup useless.
 pub(crate) fn new_passphrase(source: &PassphraseSource) -> CliResult<String> {
-    let passphrase = source.read("Passphrase for the backup: ")?.text;
+    let passphrase = source.read_new("Passphrase for the backup: ")?;
     let is_typed = source.file.is_none() && io::stdin().is_terminal();
     if is_typed && prompt::read_secret("Repeat the passphrase: ")? != passphrase {
         return Err(Exit::failure("the passphrases differ: nothing was written"));

@@ -95,10 +95,12 @@ pub fn create(client: &Client, options: &CreateOptions<'_>) -> CliResult {
     let secrets = if contents.secrets.is_empty() {
         None
     } else {
-        let passphrase = options.passphrase.read("Passphrase for the secrets: ")?;
+        let passphrase = options
+            .passphrase
+            .read_new("Passphrase for the secrets: ")?;
         Some(skep_bundle::passphrase::encrypt(
             &contents.secrets,
-            &passphrase.text,
+            &passphrase,
         )?)
     };
     let services = &project.loaded.stack.services;

@@ -20,14 +20,16 @@ pub struct BuildOptions {
 
 impl BuildOptions {
     /// Returns all options of `docker build`. As in Compose, a name that is not set is left out.
-    pub(super) fn for_docker(&self, environment: &Environment) -> Vec<String> {
-        self.arguments
-            .iter()
-            .map(|argument| environment.complete(argument))
-            .filter(|argument| argument.contains('='))
-            .map(|argument| format!("--build-arg={argument}"))
-            .chain(self.docker_options.iter().cloned())
-            .collect()
+    pub(super) fn for_docker(&self, environment: &Environment) -> CliResult<Vec<String>> {
+        let mut options = Vec::new();
+        for argument in &self.arguments {
+            let argument = environment.complete(argument)?;
+            if argument.contains('=') {
+                options.push(format!("--build-arg={argument}"));
+            }
+        }
+        options.extend_from_slice(&self.docker_options);
+        Ok(options)
     }
 }
 
@@ -55,7 +57,7 @@ impl Compose<'_> {
         let policy = ImagePolicy {
             build: BuildPolicy::Always,
             services: keys.iter().cloned().collect(),
-            build_options: options.for_docker(&project.environment),
+            build_options: options.for_docker(&project.environment)?,
             ..ImagePolicy::default()
         };
         let services = &project.loaded.stack.services;

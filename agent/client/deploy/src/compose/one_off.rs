@@ -42,7 +42,7 @@ pub(super) fn define(
     mut service: Service,
     overrides: &Overrides,
     environment: &Environment,
-) -> (String, Service) {
+) -> Result<(String, Service), String> {
     let now = time::own_now();
     let seed = format!("{} {} {}", now.seconds, now.nanoseconds, std::process::id());
     let suffix = format!("-run-{}", Digest::of(seed.as_bytes()).short());
@@ -53,8 +53,8 @@ pub(super) fn define(
         None => format!("{project}-{source}{suffix}"),
     };
     make_one_off(&mut service, source);
-    overrides.apply(&mut service, environment);
-    (key, service)
+    overrides.apply(&mut service, environment)?;
+    Ok((key, service))
 }
 
 /// Takes from a service's copy all that belongs to the service alone, or that would run it again.
@@ -92,7 +92,7 @@ fn make_one_off(service: &mut Service, source: &str) {
 }
 
 impl Overrides {
-    fn apply(&self, service: &mut Service, environment: &Environment) {
+    fn apply(&self, service: &mut Service, environment: &Environment) -> Result<(), String> {
         service.stdin_open = self.has_stdin;
         service.tty = self.has_tty;
         if let Some(words) = &self.entrypoint {
@@ -108,7 +108,7 @@ impl Overrides {
             service.command.0.clone_from(&self.command);
         }
         for variable in &self.environment {
-            if let Some((name, value)) = environment.complete(variable).split_once('=') {
+            if let Some((name, value)) = environment.complete(variable)?.split_once('=') {
                 service
                     .environment
                     .0
@@ -133,5 +133,6 @@ impl Overrides {
         if !self.publishes_service_ports {
             service.ports.0.clear();
         }
+        Ok(())
     }
 }

@@ -107,7 +107,7 @@ impl Compose<'_> {
             files.loaded.stack.services[source].clone(),
             &options.overrides,
             &files.environment,
-        );
+        )?;
         if options.create.omits_dependencies {
             service.deploy.labels.0.remove(DEPENDS_LABEL);
             service.links.clear();

@@ -84,10 +84,10 @@ impl Compose<'_> {
             return Ok(variables.to_vec());
         }
         let environment = Environment::load(&self.project.files, self.project.reading(&[]))?;
-        Ok(variables
+        variables
             .iter()
-            .map(|variable| environment.complete(variable))
-            .collect())
+            .map(|variable| Ok(environment.complete(variable)?))
+            .collect()
     }
 
     /// Returns the project's name, for a verb that needs neither its services nor, with `-p`, its files.

@@ -246,7 +246,8 @@ impl<'a> Job<'a> {
             Some(text) => text.to_owned(),
             // Docker names a Dockerfile that it cannot read.
             None if self.dockerfile.is_absolute() => {
-                std::fs::read_to_string(&self.dockerfile).unwrap_or_default()
+                let bytes = std::fs::read(&self.dockerfile).unwrap_or_default();
+                skep_units::text::decode_marking(&bytes)
             }
             None => String::new(),
         };

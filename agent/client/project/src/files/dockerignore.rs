@@ -33,7 +33,7 @@ impl DockerIgnore {
                 read.map_err(|error| format!("open {}: {}", file.display(), error_text(&error)))?
             }
         };
-        let parsed = Self::parse(root, &skep_units::text::decode(&bytes));
+        let parsed = Self::parse(root, &skep_units::text::decode_marking(&bytes));
         Ok(parsed.map_err(|problem| format!("{}: {problem}", file.display()))?)
     }
 
@@ -44,6 +44,11 @@ impl DockerIgnore {
             .filter(|line| !line.starts_with('#'))
             .map(str::trim)
         {
+            if line.contains(char::REPLACEMENT_CHARACTER) {
+                return Err(format!(
+                    "the pattern {line:?} is not UTF-8: save the file as UTF-8"
+                ));
+            }
             let is_exception = line.starts_with('!');
             let glob = cleaned(line.trim_prefix('!').trim());
             if glob.is_empty() {

@@ -4,11 +4,11 @@
 use skep_base::files::{config_dir, create_new};
 use skep_base::provision::{BACKUP_PASSPHRASE_FILE, PASSPHRASE_FILE};
 use skep_bundle::credentials::Credential;
-use skep_bundle::passphrase::{PASSPHRASE_BYTES_MAX, Passphrase};
+use skep_bundle::passphrase::Passphrase;
 use skep_images::Digest;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 /// The names under which a provisioning directory has passphrases.
@@ -92,11 +92,5 @@ fn subdirectories(dir: &Path) -> Vec<PathBuf> {
 }
 
 fn read_small(path: &Path) -> Option<String> {
-    let mut bytes = Vec::new();
-    File::open(path)
-        .ok()?
-        .take(PASSPHRASE_BYTES_MAX)
-        .read_to_end(&mut bytes)
-        .ok()?;
-    Some(Passphrase::new(&bytes).text)
+    Some(Passphrase::read(File::open(path).ok()?).ok()?.text)
 }

@@ -37,11 +37,10 @@ pub fn create(dir: &Path, output: &Path, options: &CreateOptions<'_>) -> CliResu
     let encrypted = if secrets.is_empty() {
         None
     } else {
-        let passphrase = options.passphrase.read("Passphrase for the profiles: ")?;
-        Some(skep_bundle::passphrase::encrypt(
-            &secrets,
-            &passphrase.text,
-        )?)
+        let passphrase = options
+            .passphrase
+            .read_new("Passphrase for the profiles: ")?;
+        Some(skep_bundle::passphrase::encrypt(&secrets, &passphrase)?)
     };
     let mut images = ProjectImages::default();
     archive.map(|archive| images.add(archive)).transpose()?;

@@ -34,7 +34,9 @@ pub(crate) fn routes<B: Peers + SiteLeader + SwarmRequests>(router: &mut Router<
 
 async fn enrol<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
     let text = call.bytes(ENROLMENT_BYTES_MAX).await?;
-    let enrolment = skep_channel::parse_enrolment(&String::from_utf8_lossy(&text));
+    let enrolment = skep_units::text::decode(&text)
+        .map_err(|error| error.to_string())
+        .and_then(|text| skep_channel::parse_enrolment(&text));
     let enrolment = enrolment.map_err(|reason| Error::invalid(format!("site.json: {reason}")))?;
     change(&call, SiteRequest::Enrol(enrolment)).await
 }

@@ -232,10 +232,10 @@ impl Rollout {
         let has_secrets = bundle.secrets().is_ok_and(|secrets| secrets.is_some());
         let needs_file = has_secrets && request.passphrases.is_empty();
         if let Some(file) = api.passphrase_file.as_ref().filter(|_| needs_file) {
-            let bytes = fs::read(file);
-            let bytes =
-                bytes.map_err(|error| refusal(format!("open {}: {error}", file.display())))?;
-            request.passphrases = Passphrase::new(&bytes).forms();
+            let passphrase = fs::File::open(file).and_then(Passphrase::read);
+            let passphrase =
+                passphrase.map_err(|error| refusal(format!("open {}: {error}", file.display())))?;
+            request.passphrases = passphrase.forms();
         }
         if bundle.stack().is_ok_and(skep_bundle::os::is_document) {
             os_release::start_bundle(api, path, &request.passphrases)?;

@@ -74,7 +74,7 @@ pub(super) fn start_bundle(
 pub(super) fn verdict(api: &OwnSocket) -> Result<String, Failure> {
     let mut failed_polls = 0;
     let status = loop {
-        match api.client().inspect_node_rollout(NodeRollout::Os) {
+        match api.client().inspect_node_rollout(NodeRollout::OsUpdate) {
             Ok(status)
                 if status.state != UpgradeState::Running
                     && status.state != UpgradeState::Blocked =>

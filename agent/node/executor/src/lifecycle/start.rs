@@ -485,7 +485,8 @@ fn seccomp_profile(create: &ContainerCreate) -> Result<Option<String>> {
             if read.map_err(|e| failed(e.to_string()))? as u64 > PROFILE_BYTES_MAX {
                 Err(failed(format!("larger than {PROFILE_BYTES_MAX} bytes")))
             } else {
-                Ok(Some(skep_units::text::decode(&bytes)))
+                let text = skep_units::text::decode(&bytes);
+                text.map(Some).map_err(|error| failed(error.to_string()))
             }
         }
     }

@@ -62,7 +62,7 @@ impl PemFiles {
 type CertAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 fn load_cert_and_key(cert: &Path, key: &Path) -> io::Result<CertAndKey> {
-    let text = skep_text_file::read_text(key).map_err(|e| file_error(key, e))?;
+    let text = skep_text_file::read_text_marking(key).map_err(|e| file_error(key, e))?;
     let secret = PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|e| file_error(key, e))?;
     Ok((load_certificates(cert)?, secret))
 }
@@ -130,7 +130,7 @@ impl ClientTlsOptions {
 }
 
 fn load_certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
-    let text = skep_text_file::read_text(path).map_err(|e| file_error(path, e))?;
+    let text = skep_text_file::read_text_marking(path).map_err(|e| file_error(path, e))?;
     let found = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>();
     let found = found.map_err(|e| file_error(path, e))?;
     if found.is_empty() {

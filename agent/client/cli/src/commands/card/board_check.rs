@@ -67,7 +67,7 @@ pub(super) fn check(dir: &Path) -> CliResult<Bundles> {
     }
     let passphrase = keys.passphrase.or_else(|| {
         let name = Path::new(&flag("bundle-passphrase-file")?.value).file_name()?;
-        skep_provision::read_text(&dir.join(name)).ok()
+        skep_provision::read_text_marking(&dir.join(name)).ok()
     });
     Bundles::open(paths, &settings, passphrase.as_deref())
 }

@@ -86,7 +86,7 @@ pub(super) fn check_config(config: &[u8]) -> CliResult {
         Some(("os_prefix", prefix)) => !prefix.is_empty(),
         _ => false,
     };
-    let config = skep_units::text::decode(config);
+    let config = skep_units::text::decode_marking(config);
     match config.lines().map(str::trim).find(is_redirect) {
         None => Ok(()),
         Some(line) => Err(Exit::failure(format!(

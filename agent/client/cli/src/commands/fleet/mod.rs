@@ -10,14 +10,13 @@ use crate::args::command::{Arity, Command, Invocation};
 use crate::args::flags::Flags;
 use skep_base::disk::io_error;
 use skep_base::provision::{self, MANAGERS, MANAGERS_DEFAULT};
-use skep_bundle::passphrase::PASSPHRASE_BYTES_MAX;
 use skep_bundle::stack_file::StackFile;
 use skep_client::host::Host;
 use skep_client::{Client, first_target, fleets};
 use skep_console::draft;
 use skep_console::exit::{self, CliResult, Exit};
-use skep_console::files;
 use skep_images::bundle::{Bundle, PublicKey};
+use skep_project::PassphraseSource;
 use skep_project::files::known_passphrases;
 use skep_project::fleet::{self, ADMIN_FILE, Fleet, NODE_SETTINGS, ROLES, fleet_name, swarm_table};
 use skep_project::keys::parse_keys;
@@ -116,13 +115,14 @@ fn write_member(client: &Client, dir: &Path) -> CliResult {
 
 fn fleet_from_flags(flags: &Flags) -> CliResult<Fleet> {
     let keys = parse_keys(flags.list("bundle-key"))?;
-    let passphrase = match flags.get("passphrase-file") {
-        Some(path) => Some(
-            files::read_text(path, PASSPHRASE_BYTES_MAX)?
-                .trim()
-                .to_owned(),
-        ),
+    let source = PassphraseSource {
+        file: flags.get("passphrase-file").map(str::to_owned),
+    };
+    let passphrase = match source.file {
         None => None,
+        // The bundles exist already, and must open with the file that has sealed them.
+        Some(_) if !flags.list("bundle").is_empty() => Some(source.read("")?.text),
+        Some(_) => Some(source.read_new("")?),
     };
     Ok(Fleet {
         swarm_settings: swarm_settings(flags, &keys)?,

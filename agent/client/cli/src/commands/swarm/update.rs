@@ -5,12 +5,12 @@ use super::unlock;
 use crate::args::command::Invocation;
 use crate::args::flags::Flags;
 use crate::{health, opts};
-use skep_bundle::passphrase::PASSPHRASE_BYTES_MAX;
 use skep_client::Client;
 use skep_client::host::Host;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_control::labels::{AUTOPILOT_LABEL, BUNDLE_KEYS_LABEL, REBALANCE_LABEL, Scope};
 use skep_control::model::STICKY_LABEL;
+use skep_project::PassphraseSource;
 use skep_project::keys::parse_keys;
 use skep_types::condition::AlertUrls;
 use skep_types::swarm::Swarm;
@@ -103,8 +103,9 @@ fn update(client: &Client, options: &Options<'_>) -> CliResult<Swarm> {
 }
 
 fn read_passphrase(path: &str) -> CliResult<String> {
-    match skep_console::files::read_text(path, PASSPHRASE_BYTES_MAX)?.trim() {
-        "" => Err(format!("{path} is empty: write the new passphrase into it").into()),
-        text => Ok(text.to_owned()),
+    let source = PassphraseSource::file(path);
+    match source.read_if_given("New passphrase: ")? {
+        None => Err(format!("{path} is empty: write the new passphrase into it").into()),
+        Some(passphrase) => source.for_sealing(&passphrase),
     }
 }

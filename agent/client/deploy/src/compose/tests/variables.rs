@@ -33,7 +33,7 @@ fn a_bare_name_takes_its_value_from_the_projects_environment() {
     };
     let (files, _) = compose.open_to_deploy(&[]).unwrap();
     assert_eq!(
-        build.for_docker(&files.environment),
+        build.for_docker(&files.environment).unwrap(),
         [
             "--build-arg=SHOP_TARGET=scratch",
             "--build-arg=SHOP_STATED=flag"
