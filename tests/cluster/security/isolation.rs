@@ -75,6 +75,25 @@ fn default_capabilities_and_seccomp_apply() {
 }
 
 #[test]
+fn neither_a_container_nor_its_exec_opens_a_socket_of_the_kernels_crypto_api() {
+    const PROGRAM: &str = "import errno, socket
+socket.socket(socket.AF_INET).close()
+try: socket.socket(socket.AF_ALG, socket.SOCK_SEQPACKET).close()
+except OSError as error: print(errno.errorcode[error.errno])";
+    let node = Node::start("one");
+    node.load("python");
+    let probe = ["python3", "-c", PROGRAM];
+    let run = [&["run", "--rm", "python:sample"][..], &probe].concat();
+    assert_eq!(node.docker(&run).ok(), "EPERM");
+    let pause = "import signal; signal.pause()";
+    let idle = ["run", "-d", "--name", "idle", "python:sample"];
+    node.docker(&[&idle[..], &["python3", "-c", pause]].concat())
+        .ok();
+    let exec = [&["exec", "idle"][..], &probe].concat();
+    assert_eq!(node.docker(&exec).ok(), "EPERM");
+}
+
+#[test]
 fn container_has_its_own_namespaces() {
     let node = start_node();
     let output = sh(

@@ -409,6 +409,66 @@ mod tests {
         }
     }
 
+    /// Returns a function that runs the default filter on a syscall and its first argument.
+    fn default_filter(arch: Arch, capabilities: Capabilities) -> impl Fn(&str, u64) -> u32 {
+        let program = compile(&docker::profile(capabilities), &ALL);
+        move |name, first| {
+            let (_, nr) = syscalls(arch).find(|(known, _)| *known == name).unwrap();
+            let nr = if arch == Arch::X32 { nr | X32_BIT } else { nr };
+            interpret(&program, arch.audit(), nr, [first, 0, 0, 0, 0, 0])
+        }
+    }
+
+    #[test]
+    fn no_architecture_or_capability_opens_a_socket_family_that_docker_refuses() {
+        let refused = [3, 4, 5, 6, 11, 12, 19, 20, 23, 25, 34, 37, 38, 40];
+        let action = |is_allowed| if is_allowed { ALLOW } else { ERRNO | EPERM };
+        for arch in ALL {
+            for bits in [0, (1 << 41) - 1] {
+                let call = default_filter(arch, Capabilities { bits });
+                for family in 0..64 {
+                    let is_allowed = family <= 45 && !refused.contains(&family);
+                    let context = format!("{arch:?}, family {family}");
+                    assert_eq!(call("socket", family), action(is_allowed), "{context}");
+                    let has_pairs = family == 1 || family == 30;
+                    assert_eq!(call("socketpair", family), action(has_pairs), "{context}");
+                }
+                // The kernel ignores the upper half, and would see AF_ALG and AF_VSOCK.
+                for family in [38, 40] {
+                    assert_eq!(call("socket", (1 << 32) | family), ERRNO | EPERM);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn socketcall_uses_sockets_but_creates_none() {
+        let call = default_filter(Arch::X86, Capabilities { bits: 0 });
+        for operation in 1..=20 {
+            let creates = operation == 1 || operation == 8;
+            let action = if creates { ERRNO | ENOSYS } else { ALLOW };
+            assert_eq!(call("socketcall", operation), action, "{operation}");
+            if creates {
+                assert_eq!(call("socketcall", (1 << 32) | operation), action);
+            }
+        }
+    }
+
+    #[test]
+    fn recent_syscalls_need_the_capabilities_that_docker_asks_for() {
+        for arch in ALL {
+            let plain = default_filter(arch, Capabilities { bits: 0 });
+            let admin = default_filter(arch, Capabilities::SYS_ADMIN);
+            for name in ["listmount", "statmount", "mseal", "getxattrat"] {
+                assert_eq!(plain(name, 0), ALLOW, "{arch:?} {name}");
+            }
+            for name in ["lsm_get_self_attr", "lsm_list_modules", "lsm_set_self_attr"] {
+                assert_eq!(plain(name, 0), ERRNO | EPERM, "{arch:?} {name}");
+                assert_eq!(admin(name, 0), ALLOW, "{arch:?} {name}");
+            }
+        }
+    }
+
     #[test]
     fn all_comparisons_see_all_64_bits() {
         let numbers = [0, 1, 5, 0xffff_ffff, 1 << 32, (1 << 32) + 5, u64::MAX];

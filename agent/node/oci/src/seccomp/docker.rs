@@ -1,5 +1,7 @@
 //! Docker's default seccomp profile: the syscalls allowed in every container, and those that each
 //! capability adds. Other syscalls fail with EPERM.
+//!
+//! It follows `seccomp/default.json` of moby/profiles as of December 2026, except for `socketcall`.
 
 use super::{ALLOW, CompareOp, Condition, ENOSYS, EPERM, ERRNO, Profile, Rule};
 use crate::capabilities::Capabilities;
@@ -21,16 +23,16 @@ getresuid32 getrlimit getrusage getsid getsockname getsockopt gettid gettimeofda
 getxattr getxattrat inotify_add_watch inotify_init inotify_init1 inotify_rm_watch io_cancel \
 io_destroy io_getevents io_pgetevents io_pgetevents_time64 io_setup io_submit ioctl ioprio_get \
 ioprio_set ipc kill landlock_add_rule landlock_create_ruleset landlock_restrict_self lchown \
-lchown32 lgetxattr link linkat listen listxattr listxattrat llistxattr lremovexattr lseek \
-lsetxattr lstat lstat64 madvise map_shadow_stack membarrier memfd_create memfd_secret mincore \
-mkdir mkdirat mknod mknodat mlock mlock2 mlockall mmap mmap2 modify_ldt mprotect mq_getsetattr \
-mq_notify mq_open mq_timedreceive mq_timedreceive_time64 mq_timedsend mq_timedsend_time64 \
-mq_unlink mremap mseal msgctl msgget msgrcv msgsnd msync munlock munlockall munmap \
-name_to_handle_at nanosleep newfstatat _llseek _newselect open openat openat2 pause pidfd_open \
-pidfd_send_signal pipe pipe2 pkey_alloc pkey_free pkey_mprotect poll ppoll ppoll_time64 prctl \
-pread64 preadv preadv2 prlimit64 process_mrelease process_vm_readv process_vm_writev pselect6 \
-pselect6_time64 ptrace pwrite64 pwritev pwritev2 read readahead readlink readlinkat readv recv \
-recvfrom recvmmsg recvmmsg_time64 recvmsg remap_file_pages removexattr removexattrat rename \
+lchown32 lgetxattr link linkat listen listmount listxattr listxattrat llistxattr lremovexattr \
+lseek lsetxattr lstat lstat64 madvise map_shadow_stack membarrier memfd_create memfd_secret \
+mincore mkdir mkdirat mknod mknodat mlock mlock2 mlockall mmap mmap2 modify_ldt mprotect \
+mq_getsetattr mq_notify mq_open mq_timedreceive mq_timedreceive_time64 mq_timedsend \
+mq_timedsend_time64 mq_unlink mremap mseal msgctl msgget msgrcv msgsnd msync munlock munlockall \
+munmap name_to_handle_at nanosleep newfstatat _llseek _newselect open openat openat2 pause \
+pidfd_open pidfd_send_signal pipe pipe2 pkey_alloc pkey_free pkey_mprotect poll ppoll ppoll_time64 \
+prctl pread64 preadv preadv2 prlimit64 process_mrelease process_vm_readv process_vm_writev \
+pselect6 pselect6_time64 ptrace pwrite64 pwritev pwritev2 read readahead readlink readlinkat readv \
+recv recvfrom recvmmsg recvmmsg_time64 recvmsg remap_file_pages removexattr removexattrat rename \
 renameat renameat2 restart_syscall rmdir rseq rt_sigaction rt_sigpending rt_sigprocmask \
 rt_sigqueueinfo rt_sigreturn rt_sigsuspend rt_sigtimedwait rt_sigtimedwait_time64 \
 rt_tgsigqueueinfo sched_get_priority_max sched_get_priority_min sched_getaffinity sched_getattr \
@@ -40,22 +42,23 @@ semctl semget semop semtimedop semtimedop_time64 send sendfile sendfile64 sendmm
 set_robust_list set_thread_area set_tid_address set_tls setfsgid setfsgid32 setfsuid setfsuid32 \
 setgid setgid32 setgroups setgroups32 setitimer setpgid setpriority setregid setregid32 setresgid \
 setresgid32 setresuid setresuid32 setreuid setreuid32 setrlimit setsid setsockopt setuid setuid32 \
-setxattr setxattrat shmat shmctl shmdt shmget shutdown sigaltstack signalfd signalfd4 sigpending \
-sigprocmask sigreturn socketcall socketpair splice stat stat64 statfs statfs64 statx symlink \
-symlinkat sync sync_file_range sync_file_range2 syncfs sysinfo tee tgkill time timer_create \
-timer_delete timer_getoverrun timer_gettime timer_gettime64 timer_settime timer_settime64 \
-timerfd_create timerfd_gettime timerfd_gettime64 timerfd_settime timerfd_settime64 times tkill \
-truncate truncate64 ugetrlimit umask uname unlink unlinkat uretprobe utime utimensat \
-utimensat_time64 utimes vfork vmsplice wait4 waitid waitpid write writev";
+setxattr setxattrat shmat shmctl shmdt shmget shutdown sigaltstack signalfd signalfd4 sigprocmask \
+sigreturn splice stat stat64 statfs statfs64 statmount statx symlink symlinkat sync \
+sync_file_range sync_file_range2 syncfs sysinfo tee tgkill time timer_create timer_delete \
+timer_getoverrun timer_gettime timer_gettime64 timer_settime timer_settime64 timerfd_create \
+timerfd_gettime timerfd_gettime64 timerfd_settime timerfd_settime64 times tkill truncate \
+truncate64 ugetrlimit umask uname unlink unlinkat uretprobe utime utimensat utimensat_time64 \
+utimes vfork vmsplice wait4 waitid waitpid write writev";
 
 /// Syscalls that are allowed if the process has the capability.
-const BY_CAPABILITY: [(&str, &str); 13] = [
+const BY_CAPABILITY: [(&str, &str); 14] = [
     ("DAC_READ_SEARCH", "open_by_handle_at"),
     (
         "SYS_ADMIN",
-        "bpf clone clone3 fanotify_init fsconfig fsmount fsopen fspick listmount lookup_dcookie \
-         mount mount_setattr move_mount open_tree perf_event_open quotactl quotactl_fd \
-         setdomainname sethostname setns statmount syslog umount umount2 unshare",
+        "bpf clone clone3 fanotify_init fsconfig fsmount fsopen fspick lookup_dcookie \
+         lsm_get_self_attr lsm_list_modules lsm_set_self_attr mount mount_setattr move_mount \
+         open_tree perf_event_open quotactl quotactl_fd setdomainname sethostname setns syslog \
+         umount umount2 unshare",
     ),
     ("SYS_BOOT", "reboot"),
     ("SYS_CHROOT", "chroot"),
@@ -74,13 +77,25 @@ const BY_CAPABILITY: [(&str, &str); 13] = [
     ),
     ("SYSLOG", "syslog"),
     ("BPF", "bpf"),
+    ("PERFMON", "perf_event_open"),
 ];
 
 /// CLONE_NEWNS, NEWCGROUP, NEWUTS, NEWIPC, NEWUSER, NEWPID and NEWNET.
 const NEW_NAMESPACES: u64 = 0x7e02_0000;
 
-/// The address family that reaches a hypervisor.
-const AF_VSOCK: u64 = 40;
+/// The allowed address families of `socket`. Left out are `AF_ALG` (38), through which containers
+/// have written to the host's page cache, `AF_VSOCK` (40), which reaches a hypervisor, the families
+/// that Linux has dropped, such as `AF_AX25` (3), and all after `AF_MCTP` (45).
+const SOCKET_FAMILIES: [u64; 32] = [
+    0, 1, 2, 7, 8, 9, 10, 13, 14, 15, 16, 17, 18, 21, 22, 24, 26, 27, 28, 29, 30, 31, 32, 33, 35,
+    36, 39, 41, 42, 43, 44, 45,
+];
+
+/// `AF_UNIX` and `AF_TIPC`. For another family, `socketpair` would only load its module, and fail.
+const SOCKETPAIR_FAMILIES: [u64; 2] = [1, 30];
+
+/// The operations of `socketcall` that create sockets: `SYS_SOCKET` and `SYS_SOCKETPAIR`.
+const SOCKETCALL_CREATORS: [u64; 2] = [1, 8];
 
 /// The allowed `personality` values: `PER_LINUX`, `PER_LINUX32`, each of those with `UNAME26`, and
 /// the query value.
@@ -95,17 +110,23 @@ pub(super) fn profile(capabilities: Capabilities) -> Profile {
             rules.push(rule(names, ALLOW, None));
         }
     }
-    if has("PERFMON") {
-        rules.push(rule("perf_event_open", ALLOW, None));
+    for (name, values) in [
+        ("socket", &SOCKET_FAMILIES[..]),
+        ("socketpair", &SOCKETPAIR_FAMILIES[..]),
+        ("personality", &PERSONALITIES[..]),
+    ] {
+        for value in values {
+            rules.push(rule(name, ALLOW, Some((CompareOp::Equal, *value))));
+        }
     }
-    rules.push(rule("socket", ALLOW, Some((CompareOp::NotEqual, AF_VSOCK))));
-    for persona in PERSONALITIES {
-        rules.push(rule(
-            "personality",
-            ALLOW,
-            Some((CompareOp::Equal, persona)),
-        ));
+    // Every process on x86 can reach `socketcall`, which takes the family from memory. Docker leaves
+    // that family to AppArmor or SELinux, and skep uses neither. The kernel reads only the lower
+    // half of the operation.
+    for operation in SOCKETCALL_CREATORS {
+        let is_operation = Some((CompareOp::Masked(u32::MAX.into()), operation));
+        rules.push(rule("socketcall", ERRNO | ENOSYS, is_operation));
     }
+    rules.push(rule("socketcall", ALLOW, None));
     if !has("SYS_ADMIN") {
         let masked = Some((CompareOp::Masked(NEW_NAMESPACES), 0));
         rules.push(rule("clone", ALLOW, masked));

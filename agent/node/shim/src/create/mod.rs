@@ -69,7 +69,7 @@ impl Bundle {
     pub(super) fn spec(&self) -> PathBuf {
         self.dir.join("config.json")
     }
-    /// The compiled seccomp filter, for execs. Absent if the container is unconfined.
+    /// The compiled seccomp filter, for execs. It has no instruction if the container is unconfined.
     pub(super) fn filter(&self) -> PathBuf {
         self.dir.join("filter")
     }
@@ -241,10 +241,10 @@ fn builder(
 fn write_plan(bundle: &Bundle, plan: &LaunchPlan) -> std::io::Result<Vec<seccomp::Instruction>> {
     std::fs::create_dir_all(bundle.state())?;
     std::fs::write(bundle.spec(), serde_json::to_vec(&plan.spec)?)?;
-    let Some(profile) = plan.seccomp.profile() else {
-        return Ok(Vec::new());
+    let filter = match plan.seccomp.profile() {
+        Some(profile) => seccomp::compile(&profile, seccomp::Arch::native()),
+        None => Vec::new(),
     };
-    let filter = seccomp::compile(&profile, seccomp::Arch::native());
     let fields: Vec<(u16, u8, u8, u32)> =
         filter.iter().map(|i| (i.code, i.jt, i.jf, i.k)).collect();
     let bytes = postcard::to_vec(&fields).map_err(std::io::Error::other)?;
@@ -258,10 +258,8 @@ fn read_spec(bundle: &Bundle) -> std::io::Result<Spec> {
 }
 
 fn read_filter(bundle: &Bundle) -> std::io::Result<Vec<seccomp::Instruction>> {
-    let bytes = match std::fs::read(bundle.filter()) {
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        other => other?,
-    };
+    // A missing file is an error, so that no exec is less confined than its container.
+    let bytes = std::fs::read(bundle.filter())?;
     let fields: Vec<(u16, u8, u8, u32)> =
         postcard::from_bytes(&bytes).map_err(std::io::Error::other)?;
     let instruction = |(code, jt, jf, k)| seccomp::Instruction { code, jt, jf, k };
