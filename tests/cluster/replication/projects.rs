@@ -109,3 +109,34 @@ fn one_edit_replicates_a_running_project_which_then_fails_over_as_one() {
     assert_eq!(exec(&cluster, "web", "cat /site.ini").1, "second");
     assert_eq!(exec(&cluster, "db", "cat /data/rows").1, "sale more");
 }
+
+/// The next leader has never had a report of the task with the bind mount.
+#[test]
+fn a_project_that_was_replicated_later_fails_over_when_the_leader_had_it() {
+    let mut cluster = Cluster::start(3, 0);
+    cluster.load("busybox");
+    let old = cluster.leader();
+    let dir = cluster[old].dir().join("shop");
+    fs::create_dir_all(dir.join("data")).unwrap();
+    let deploy = |top: &str| {
+        let service = format!(
+            "{SLEEPER}, volumes: ['./data:/data'], deploy: {{labels: {{skep.reschedule-after: 10s}}}}"
+        );
+        let file = format!("{top}\nservices: {{db: {{{service}}}}}");
+        fs::write(dir.join("compose.yaml"), file).unwrap();
+        let mut client = cluster[old].client_command(Client::Skep);
+        client.current_dir(&dir);
+        skep_tests::run(client.args(["compose", "up", "-d", "--wait"])).ok();
+    };
+    deploy("");
+    assert_eq!(exec(&cluster, "db", "echo sale >/data/rows").0, old);
+    deploy("x-skep-replicate: true");
+    within(PATIENCE, "the replica is current", || {
+        let listed = skep(&cluster[old], "volume ps --format {{.State}}");
+        (listed.out.lines().eq(["Ready"; 2])).then_some(())
+    });
+    assert_eq!(cluster.leader(), old);
+
+    cluster[old].power_off();
+    assert_eq!(exec(&cluster, "db", "cat /data/rows").1, "sale");
+}

@@ -13,6 +13,7 @@ mod release;
 mod reload;
 pub(super) mod shed;
 mod sick_nodes;
+mod superseded;
 mod update;
 
 use super::scheduler::node_usage::keeps_failing;
@@ -31,7 +32,7 @@ pub(super) enum SlotKey {
 pub(super) struct Slot<'a> {
     /// Tasks that should run, oldest first. More than one only during a replacement.
     pub(super) live: Vec<&'a Assignment>,
-    /// Tasks that should stop but have not been observed to.
+    /// Tasks that should stop but have not been observed to, and that a successor must wait for.
     pub(super) stopping: Vec<&'a Assignment>,
     /// Tasks on a down node, which keep their desired state until a replacement has run.
     pub(super) lost: Vec<&'a Assignment>,
@@ -120,7 +121,7 @@ fn collect_slots<'a>(pass: &mut PlanPass<'a>, service: &Service) -> Slots<'a> {
             }
         }
         if !assignment.is_live() {
-            if input.is_alive(assignment) {
+            if input.is_alive(assignment) && !superseded::is_superseded(input, assignment) {
                 slots.entry(key).or_default().stopping.push(assignment);
             }
             continue;

@@ -16,6 +16,7 @@ mod rollout;
 mod schedule;
 mod sick_nodes;
 mod slots;
+mod superseded;
 mod volumes;
 
 use super::*;
