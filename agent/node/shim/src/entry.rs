@@ -1,7 +1,7 @@
 //! Entry point of the binary when it runs as a shim or as a container's init. Runs before any
 //! thread is created.
 
-use crate::create::{self, Bundle, bind_mounts, error_pipe, rootfs};
+use crate::create::{self, Bundle, bind_mounts, error_pipe};
 use crate::exit_record::ExitRecord;
 use crate::protocol::{
     EARLY_CLIENTS_MAX, LAUNCH_BYTES_MAX, LaunchSpec, PASSED_FDS_MAX, Response, StartFailure,
@@ -10,7 +10,7 @@ use crate::protocol::{
 use crate::server::Monitor;
 use crate::server::stdio::ProcessIo;
 use crate::sys::{self, Fork};
-use crate::{cgroup, control_socket, init, nofile_limit};
+use crate::{control_socket, init, nofile_limit};
 use rustix::mount::MountPropagationFlags;
 use rustix::process::{Pid, WaitOptions, waitpid};
 use std::ffi::{OsStr, OsString};
@@ -235,11 +235,7 @@ fn start_container(launch: &LaunchSpec) -> Result<(Monitor, StartInfo), StartFai
 
 /// Cleans up after a failed start.
 fn clean_up(launch: &LaunchSpec) {
-    let bundle = Bundle::for_launch(launch);
-    let _ = cgroup::destroy(&launch.inputs.cgroup_path);
-    rootfs::unmount(&bundle.root());
-    rootfs::unmount(&bundle.init());
-    bundle.remove();
+    Bundle::for_launch(launch).release(&launch.inputs.cgroup_path);
     let _ = std::fs::remove_file(launch.run_dir.join(format!("{}.sock", launch.id)));
 }
 

@@ -249,16 +249,23 @@ pub fn try_remove(cgroup: &Path) -> bool {
 
 /// Kills the remaining processes of a cgroup and removes it from all hierarchies.
 pub fn destroy(cgroup: &Path) -> Result<()> {
+    kill_until(cgroup, || try_remove(cgroup))
+}
+
+/// Kills the remaining processes of a cgroup, and waits until they have left it.
+pub(crate) fn empty(cgroup: &Path) -> Result<()> {
+    // A cgroup that cannot be listed is gone, or is left to `destroy`.
+    kill_until(cgroup, || pids(cgroup).unwrap_or_default().is_empty())
+}
+
+fn kill_until(cgroup: &Path, is_done: impl Fn() -> bool) -> Result<()> {
     if relative(cgroup).as_os_str().is_empty() {
         return Err(Error::internal(
             "refusing to kill and remove the root cgroup",
         ));
     }
     let deadline = Instant::now() + SETTLE_TIMEOUT;
-    loop {
-        if try_remove(cgroup) {
-            return Ok(());
-        }
+    while !is_done() {
         if Instant::now() > deadline {
             return Err(Error::internal(format!(
                 "cgroup {} is busy",
@@ -268,6 +275,7 @@ pub fn destroy(cgroup: &Path) -> Result<()> {
         kill(cgroup)?;
         std::thread::sleep(Duration::from_millis(1));
     }
+    Ok(())
 }
 
 /// Removes a cgroup and those below it.

@@ -52,6 +52,20 @@ impl Bundle {
             let _ = std::fs::remove_dir_all(&self.dir);
         }
     }
+    /// Ends what is left of the container, and removes its mounts, this directory and its cgroup.
+    ///
+    /// The cgroup goes last. The container's dentries are charged to it, and Linux 6.12 has had an
+    /// oops in `list_lru_add` when they were dropped while that cgroup went offline.
+    pub(crate) fn release(&self, cgroup: &Path) {
+        let emptied = cgroup::empty(cgroup);
+        rootfs::unmount(&self.root());
+        rootfs::unmount(&self.init());
+        self.remove();
+        // A process that no signal ends gets no second wait.
+        if emptied.is_ok() {
+            let _ = cgroup::destroy(cgroup);
+        }
+    }
     pub(crate) fn root(&self) -> PathBuf {
         self.dir.join("rootfs")
     }

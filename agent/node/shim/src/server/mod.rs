@@ -473,9 +473,9 @@ impl Monitor {
             finished: unix_nanos(),
             pid: self.started.pid,
         };
-        // Order: release the cgroup and mounts, write the record, remove the socket. An agent that
+        // Order: release the mounts and the cgroup, write the record, remove the socket. An agent that
         // sees the record or no socket may start the next run.
-        self.release();
+        self.bundle.release(&self.cgroup);
         let file = match record.write(&self.task_dir) {
             Ok(file) => Some(file),
             Err(e) => {
@@ -483,7 +483,7 @@ impl Monitor {
                 None
             }
         };
-        self.remove_run_files();
+        let _ = std::fs::remove_file(&self.socket_path);
         for client in &mut self.clients {
             match &client.state {
                 ClientState::Waiting => client.respond(&Response::Exited(record.clone())),
@@ -498,20 +498,6 @@ impl Monitor {
         }
         self.linger();
         sys::exit_now(0)
-    }
-
-    fn release(&self) {
-        let _ = cgroup::destroy(&self.cgroup);
-        rootfs::unmount(&self.bundle.root());
-        rootfs::unmount(&self.bundle.init());
-    }
-
-    fn remove_run_files(&self) {
-        // Remove the bundle only if the mount point is empty: never delete through a mount.
-        if std::fs::remove_dir(self.bundle.root()).is_ok() {
-            let _ = std::fs::remove_dir_all(&self.bundle.dir);
-        }
-        let _ = std::fs::remove_file(&self.socket_path);
     }
 
     /// Sends the remaining output to clients and the log server, with a timeout.
