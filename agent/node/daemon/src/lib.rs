@@ -159,6 +159,11 @@ fn guard_against_boot_loops(flags: &Flags, follows_reset: bool) {
     }
 }
 
+fn start_history(flags: &Flags, hostname: &str) -> history::History {
+    let is_the_machine = host::sharing::Sharing::read().is_the_machine();
+    history::History::start(&flags.data_dir, &flags.run_dir, hostname, is_the_machine)
+}
+
 /// Waits until the data directory's disk is mounted. With an empty mount point, the agent would
 /// start as a new node.
 async fn wait_for_disk(data_dir: &Path) {
@@ -203,7 +208,7 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
     let sharing = services.image_sharing.clone();
     let swarm = Swarm::new(&flags, handle.clone(), description, identity, services);
     let write_error = log_writer.error();
-    let history = history::History::start(&flags.data_dir, &flags.run_dir, &facts.hostname);
+    let history = start_history(&flags, &facts.hostname);
     // Without this start on the disk, the next agent would take a reset for an orderly stop.
     history.sync().await;
     let engine_loop = EngineLoop::new(

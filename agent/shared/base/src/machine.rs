@@ -9,6 +9,15 @@ use std::path::{Path, PathBuf};
 
 /// The kernel modules that skep uses.
 const MODULES: [&str; 5] = ["overlay", "veth", "bridge", "nf_tables", "vxlan"];
+/// The sysctls below `kernel` by which a machine restarts after an oops or a lockup, with the values
+/// that a card sets.
+const PANIC_SETTINGS: [(&str, u32); 5] = [
+    ("panic", 10),
+    ("panic_on_oops", 1),
+    ("softlockup_panic", 1),
+    ("hardlockup_panic", 1),
+    ("panic_on_rcu_stall", 1),
+];
 const HWMON: &str = "/sys/class/hwmon";
 const CGROUPS: &str = "/sys/fs/cgroup";
 const THERMAL: &str = "/sys/class/thermal";
@@ -72,7 +81,17 @@ pub fn inspect(data_dir: &str) -> Machine {
             &read("/proc/self/cgroup"),
             Path::new(CGROUPS),
         ),
+        missing_panic_settings: missing_panic_settings(Path::new("/proc/sys/kernel")),
     }
+}
+
+/// Returns those of [`PANIC_SETTINGS`] that the kernel has, and that are off.
+fn missing_panic_settings(sysctls: &Path) -> Vec<String> {
+    let off = PANIC_SETTINGS
+        .into_iter()
+        .filter(|(name, _)| read(sysctls.join(name)).trim() == "0");
+    off.map(|(name, value)| format!("kernel.{name}={value}"))
+        .collect()
 }
 
 /// Returns true if `swaps` lists swap space, and no cgroup of the process forbids its use.
@@ -209,6 +228,16 @@ mod tests {
             std::fs::write(&limit, max).unwrap();
             assert_eq!(may_swap(swaps, "0::/slice/unit\n", root.path()), expected);
         }
+    }
+
+    #[test]
+    fn a_panic_setting_is_missing_only_if_the_kernel_has_it_and_it_is_off() {
+        let sysctls = tempfile::tempdir().unwrap();
+        for (name, value) in [("panic", "-1\n"), ("panic_on_oops", "0\n")] {
+            fs::write(sysctls.path().join(name), value).unwrap();
+        }
+        let missing = missing_panic_settings(sysctls.path());
+        assert_eq!(missing, ["kernel.panic_on_oops=1"]);
     }
 
     #[test]

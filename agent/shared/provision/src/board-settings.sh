@@ -9,6 +9,8 @@ root=${DESTDIR-}
 manager=$root/etc/NetworkManager
 # The checksum of the skep-link-local.conf that kept a link-local address beside a lease.
 outdated_link_local='645472029 189'
+# The kernel gives its first PID namespace this number.
+initial_pid_namespace='pid:[4026531836]'
 
 # Creates the file $1 with the input, and gives it the mode $2. An existing one may have
 # the owner's changes, so it stays, unless it is exactly as an older card has written it.
@@ -35,6 +37,42 @@ enable_watchdog() {
 [Manager]
 RuntimeWatchdogSec=1min
 END
+}
+
+# An oops can leave a lock held for ever, while systemd goes on feeding the watchdog.
+# A Raspberry Pi's kernel has no lockup detectors, and notices a lockup as an RCU stall.
+# A stall that lasts is reported about once a minute. Hung tasks cause no panic, because
+# a slow card or an absent NFS server makes them too.
+restart_after_kernel_faults() {
+    settings=$root/etc/sysctl.d/10-skep-panic.conf
+    [ ! -e "$settings" ] || return 0
+    put "$settings" <<END
+# Written by skep card: restart ten seconds after an oops or a lockup.
+kernel.panic = 10
+kernel.panic_on_oops = 1
+-kernel.softlockup_panic = 1
+-kernel.hardlockup_panic = 1
+-kernel.max_rcu_stall_to_panic = 3
+-kernel.panic_on_rcu_stall = 1
+END
+    # These settings have no namespace, so a system in a container leaves them to its host.
+    [ "$(readlink "$root/proc/self/ns/pid")" = "$initial_pid_namespace" ] || return 0
+    # systemd lets the owner's files win. Without a prefix, it would reset the network's settings.
+    sed -n 's|^-\{0,1\}kernel\.\([a-z_]*\) .*|--prefix=/kernel/\1|p' "$settings" |
+        xargs "$root/usr/lib/systemd/systemd-sysctl" ||
+        echo "$settings applies only from the next boot"
+}
+
+# Has the firmware reserve 64 KiB of memory, in which a panic's log outlasts the restart.
+# A line that names ramoops is the owner's choice, even as a comment. FAT has no atomic
+# rename, so this only appends.
+keep_panic_logs() {
+    config=$root/boot/firmware/config.txt
+    [ -e "$root/boot/firmware/overlays/ramoops.dtbo" ] && [ -w "$config" ] || return 0
+    ! grep -q ramoops "$config" || return 0
+    printf '\n[all]\n# Written by skep card: keep the log of a kernel panic.\ndtoverlay=ramoops\n' >>"$config"
+    sync
+    echo "wrote $config"
 }
 
 # skep.service has these too, but an upgrade replaces only the program.
@@ -97,5 +135,7 @@ END
 }
 
 enable_watchdog
+restart_after_kernel_faults
 complete_unit
 [ ! -d "$manager/conf.d" ] || configure_network
+keep_panic_logs

@@ -12,6 +12,11 @@ pub const SCRIPT: &str = concat!(
 const SETTINGS_SCRIPT: &str = include_str!("board-settings.sh");
 const USER_DIALOG_SCRIPT: &str = include_str!("user-dialog.sh");
 
+/// What [`SCRIPT`] appends to the firmware's `config.txt`. A new card has it from the start, because
+/// the firmware has read that file before the script runs.
+pub const RAMOOPS_LINES: &str =
+    "\n[all]\n# Written by skep card: keep the log of a kernel panic.\ndtoverlay=ramoops\n";
+
 /// Writes the settings of [`SCRIPT`] to the system at `root`, and returns whether any setting was missing or outdated.
 ///
 /// # Errors
@@ -90,6 +95,62 @@ ipv4.dhcp-timeout=2147483647
                 );
                 assert_eq!(root.join(LINK).is_symlink(), is_enabled, "{change}");
             }
+        }
+    }
+
+    /// Runs shell commands in the scratch root `root`.
+    fn prepare(root: &Path, commands: &str) {
+        run(&format!("set -e; cd \"$DESTDIR\"\n{commands}"), root).unwrap();
+    }
+
+    #[test]
+    fn the_panic_settings_apply_at_once_but_never_from_another_pid_namespace() {
+        let all = "--prefix=/kernel/panic --prefix=/kernel/panic_on_oops \
+            --prefix=/kernel/softlockup_panic --prefix=/kernel/hardlockup_panic \
+            --prefix=/kernel/max_rcu_stall_to_panic --prefix=/kernel/panic_on_rcu_stall\n";
+        for (namespace, calls) in [("4026531836", all), ("4026532201", "")] {
+            let directory = tempfile::tempdir().unwrap();
+            let root = directory.path();
+            let system = format!(
+                r#"mkdir -p proc/self/ns usr/lib/systemd; touch calls
+                ln -s 'pid:[{namespace}]' proc/self/ns/pid
+                printf '#!/bin/sh\necho "$*" >>"$DESTDIR/calls"\n' >usr/lib/systemd/systemd-sysctl
+                chmod +x usr/lib/systemd/systemd-sysctl"#
+            );
+            prepare(root, &system);
+
+            assert!(correct(root).unwrap());
+            assert!(!correct(root).unwrap());
+
+            let read = |path: &str| fs::read_to_string(root.join(path)).unwrap();
+            assert_eq!(read("calls"), calls);
+            let settings = read("etc/sysctl.d/10-skep-panic.conf");
+            assert!(settings.contains("\nkernel.panic = 10\nkernel.panic_on_oops = 1\n"));
+        }
+    }
+
+    #[test]
+    fn ramoops_is_added_once_where_the_firmware_has_it_and_the_owner_has_not_chosen() {
+        for (overlay, before, added) in [
+            ("ramoops", "[cm4]\notg_mode=1", RAMOOPS_LINES),
+            ("ramoops", "#dtoverlay=ramoops\n", ""),
+            ("other", "arm_64bit=1\n", ""),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            let root = directory.path();
+            let overlays = "boot/firmware/overlays";
+            prepare(
+                root,
+                &format!("mkdir -p {overlays}; touch {overlays}/{overlay}.dtbo"),
+            );
+            let config = root.join("boot/firmware/config.txt");
+            fs::write(&config, before).unwrap();
+            correct(root).unwrap();
+            assert!(!correct(root).unwrap());
+            assert_eq!(
+                fs::read_to_string(config).unwrap(),
+                format!("{before}{added}")
+            );
         }
     }
 

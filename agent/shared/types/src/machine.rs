@@ -97,6 +97,8 @@ pub struct Machine {
     pub wifi: Vec<Wifi>,
     /// The machine has swap space, and nothing keeps the agent's memory out of it.
     pub may_swap_agent: bool,
+    /// The sysctls that the kernel needs to restart after an oops or a lockup, as `name=value`.
+    pub missing_panic_settings: Vec<String>,
 }
 
 /// A wireless interface that is up.

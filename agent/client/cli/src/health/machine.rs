@@ -30,6 +30,14 @@ pub(super) fn check(findings: &mut Findings, machine: &Machine, is_disk_reported
         let text = "no container can start before Linux 5.12: upgrade the kernel";
         findings.add(Severity::Problem, "kernel", text);
     }
+    if !machine.missing_panic_settings.is_empty() {
+        let text = format!(
+            "an oops or a lockup of the kernel can freeze this machine for good: write {} into \
+             /etc/sysctl.d/panic.conf, one on each line, and run `sysctl -p` on that file",
+            machine.missing_panic_settings.join(" ")
+        );
+        findings.add(Severity::Warning, "kernel", &text);
+    }
     let is_listed = [Kind::DiskFull, Kind::DiskReadOnly]
         .iter()
         .any(|it| findings.has(*it, &findings.node));
@@ -131,6 +139,19 @@ mod tests {
         assert_eq!(lines[0], "ok\twifi\tpower saving is off on wlan0");
         assert!(lines[1].starts_with("warning\twifi\tpower saving is on on wlan1"));
         assert!(lines[1].contains("wifi.powersave disable"));
+    }
+
+    #[test]
+    fn a_kernel_that_would_not_restart_is_a_warning_with_the_settings() {
+        let machine = Machine {
+            missing_panic_settings: vec!["kernel.panic=10".into(), "kernel.panic_on_oops=1".into()],
+            ..Machine::default()
+        };
+        let mut findings = Findings::default();
+        check(&mut findings, &machine, false);
+        let rows = findings.rows();
+        assert!(rows.starts_with("warning\tkernel\tan oops"), "{rows}");
+        assert!(rows.contains("kernel.panic=10 kernel.panic_on_oops=1"));
     }
 
     #[test]

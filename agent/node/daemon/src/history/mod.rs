@@ -1,5 +1,5 @@
 //! This node's history: the events that survive a restart. `journal` folds and queues them, `file`
-//! stores them, and `dating` puts them on a reader's clock.
+//! stores them, and `dating` puts them on a reader's clock. `pstore` finds why the last boot ended.
 //!
 //! Invariants: recording never waits for the disk and never fails. Without a new event, nothing is
 //! written and no timer runs.
@@ -7,6 +7,7 @@
 mod dating;
 mod file;
 mod journal;
+mod pstore;
 #[cfg(test)]
 mod tests;
 
@@ -49,8 +50,14 @@ struct Shared {
 }
 
 impl History {
-    /// Opens the history, and records the agent's start. Blocks.
-    pub(super) fn start(data_dir: &Path, run_dir: &Path, hostname: &str) -> Self {
+    /// Opens the history, and records the agent's start. The kernel's panics count only if this
+    /// agent `is_the_machine`, and so has booted with it. Blocks.
+    pub(super) fn start(
+        data_dir: &Path,
+        run_dir: &Path,
+        hostname: &str,
+        is_the_machine: bool,
+    ) -> Self {
         let path = data_dir.join(FILE);
         let last = file::last(&path);
         let (boot, is_new_boot) = boot_number(run_dir);
@@ -68,6 +75,17 @@ impl History {
         start.set("version", skep_base::VERSION);
         if let Some(last) = last {
             start.set("laststop", if is_stop(&last) { "clean" } else { "unclean" });
+        }
+        if is_the_machine {
+            // Every start takes the logs, so that no later boot is blamed on one of them.
+            match pstore::take_new_panic(Path::new("/"), data_dir) {
+                Ok(Some(panic)) if has_booted => {
+                    start.set("reason", &format!("kernel panic: {}", panic.reason));
+                    start.set("log", &panic.log.display().to_string());
+                }
+                Ok(_) => {}
+                Err(error) => log::warn!("the history cannot tell of kernel panics: {error}"),
+            }
         }
         history.push(start);
         spawn(history.clone().write_when_due(woken)).detach();

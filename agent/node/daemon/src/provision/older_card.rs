@@ -15,12 +15,12 @@ pub(super) async fn correct_settings(shared: &Shared) {
     match skep_base::threads::unblock(correct_and_reload).await {
         Ok(false) => {}
         Ok(true) => log::warn!(
-            "corrected the system settings of this board's card: those of the network apply from \
-             the next boot, which `skep node reboot` starts"
+            "corrected the system settings of this board's card: those of the network and of \
+             config.txt apply from the next boot, which `skep node reboot` starts"
         ),
         Err(error) => {
             let message = format!(
-                "failed to correct the card's settings for multicast, Wi-Fi and swap: {error}; \
+                "failed to correct the card's settings for the kernel, the network and swap: {error}; \
                  make /etc writable, and restart the agent"
             );
             shared.problems.set(Topic::BoardSettings, message).await;

@@ -232,7 +232,21 @@ fn add_hook(fat: Fat, release: &Release, cmdline: &str) -> std::io::Result<()> {
     )?;
     fat.write(hook::SCRIPT_PATH, hook::script().as_bytes())?;
     fat.write("cmdline.txt", cmdline.as_bytes())?;
+    keep_panic_logs(&fat)?;
     fat.unmount()
+}
+
+/// Turns ramoops on for the first boot, unless the firmware lacks it or `config.txt` names it.
+fn keep_panic_logs(fat: &Fat) -> std::io::Result<()> {
+    if !fat.exists("config.txt") || !fat.exists("overlays/ramoops.dtbo") {
+        return Ok(());
+    }
+    let mut config = fat.read("config.txt")?;
+    if config.array_windows().any(|bytes| bytes == b"ramoops") {
+        return Ok(());
+    }
+    config.extend(skep_provision::board_settings::RAMOOPS_LINES.bytes());
+    fat.write("config.txt", config.as_slice())
 }
 
 /// Returns a bar that is drawn on a terminal until it is dropped.

@@ -139,6 +139,23 @@ fn the_first_boot_installs_this_program_with_all_units_and_leaves_no_hook() {
 
 #[test]
 #[ignore = "needs tools for disk images: tests/run unit"]
+fn a_raspberry_pi_keeps_the_log_of_a_panic_from_its_first_boot_on() {
+    let shop = Workshop::new("amd64");
+    shop.put("boot/overlays/ramoops.dtbo", "overlay");
+    shop.build().make(|_| {}).unwrap();
+    let board = Board::new(&shop);
+    let config = board.text("boot/firmware/config.txt");
+    assert!(config.contains("arm_64bit=1\n") && config.ends_with("\ndtoverlay=ramoops\n"));
+
+    board.boot();
+
+    assert_eq!(board.text("boot/firmware/config.txt"), config);
+    let settings = board.text("etc/sysctl.d/10-skep-panic.conf");
+    assert!(settings.contains("kernel.panic_on_oops = 1"));
+}
+
+#[test]
+#[ignore = "needs tools for disk images: tests/run unit"]
 fn a_release_that_a_browser_has_unpacked_is_installed() {
     let shop = Workshop::new("amd64");
     shop.build().sh("gunzip release.tar.gz");

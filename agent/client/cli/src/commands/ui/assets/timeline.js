@@ -68,7 +68,7 @@ function describe({ time, kind, action, attributes: all }) {
     all[`${key}.new`] && `${key} ${imageName(all[`${key}.old`] ?? "")} → ${imageName(all[`${key}.new`] ?? "")}`);
   const isUnclean = laststop === "unclean";
   const details = [
-    isUnclean && (action === "boot" ? "after a power cut or a crash" : "after it crashed or was killed"),
+    isUnclean && !reason && (action === "boot" ? "after a power cut or a crash" : "after it crashed or was killed"),
     ...["revision", "version", "from", "to"].map((key) => all[key] && `${key} ${all[key]}`),
     ...changes, source, error, (condition || RANK[tone] < RANK.busy) && message, reason,
     (kind === "task" || kind === "bundle") && `on ${node}`,
