@@ -77,10 +77,14 @@ fn check_story(directory: &str, cpu: &str, binary: &Path, machine: &str) {
     emulator.args(["-nographic", "-no-reboot", "-nic", "none"]);
     emulator.arg("-kernel").arg(arm.join("vmlinuz"));
     emulator.arg("-initrd").arg(initrd);
-    emulator.args(["-append", "console=ttyAMA0 quiet panic=-1"]);
+    // An oops or a lockup ends the emulator at once. A busy host can stall a guest for a minute.
+    let cmdline = "console=ttyAMA0 quiet panic=-1 oops=panic softlockup_panic=1 watchdog_thresh=60";
+    emulator.args(["-append", cmdline]);
     let output = run_with_timeout(BOOT_TIMEOUT, &mut emulator);
     let console = output.out.replace('\r', "");
     println!("{console}");
+    let fault = skep_tests::kernel_fault(&console);
+    assert_eq!(fault, None, "the guest's kernel has failed");
     let bad: Vec<&str> = console
         .lines()
         .filter(|line| line.contains(": BAD"))

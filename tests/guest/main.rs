@@ -7,6 +7,7 @@ mod cards;
 mod clock;
 mod floating;
 mod from_compose;
+mod kernel_panic;
 mod os;
 mod package;
 mod pi5;

@@ -11,6 +11,9 @@ pub(crate) fn check(guest: &Guest, system: System) {
     for (command, expected) in [
         ("cat /proc/cmdline", "cgroup_enable=memory"),
         ("systemctl show -P RuntimeWatchdogUSec", "1min"),
+        ("sysctl kernel.panic", "= 10"),
+        ("sysctl kernel.panic_on_oops", "= 1"),
+        ("sysctl kernel.panic_on_rcu_stall", "= 1"),
         ("sudo NetworkManager --print-config", "wifi.powersave=2"),
         ("sudo NetworkManager --print-config", "interface-name:veth"),
         (

@@ -38,9 +38,13 @@ impl Background {
 
     /// Returns all that the process wrote to stdout and stderr before this call.
     pub fn output(&self) -> String {
-        let output = String::from_utf8_lossy(&self.output.drain()).into_owned();
+        let output = self.output.text();
         crate::wait::observe(&output);
         output
+    }
+
+    pub(crate) fn shared_output(&self) -> &Arc<Output> {
+        &self.output
     }
 
     /// Sends SIGINT, waits for the process to exit and returns all its output.
@@ -75,12 +79,17 @@ impl Drop for Background {
 }
 
 /// The pipe that is a process's stdout and stderr, and what has been read from it.
-struct Output {
+pub(crate) struct Output {
     pipe: PipeReader,
     bytes: Mutex<Vec<u8>>,
 }
 
 impl Output {
+    /// Returns all that has been written so far.
+    pub(crate) fn text(&self) -> String {
+        String::from_utf8_lossy(&self.drain()).into_owned()
+    }
+
     /// Reads what is in the pipe now, and returns all that has been read.
     fn drain(&self) -> MutexGuard<'_, Vec<u8>> {
         // Reading under the lock leaves no byte between the pipe and `bytes` in another thread.

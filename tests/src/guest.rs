@@ -2,10 +2,12 @@
 //!
 //! QEMU, the DHCP server and ssh run in the network namespace of a [`Lan`], so
 //! the guest has no route out of it. Dropping a [`Guest`] ends its processes and
-//! deletes its disk, and prints its console if the test failed.
+//! deletes its disk, and prints its console if the test failed. An oops of its
+//! kernel fails the test at once.
 
 use crate::background::Background;
 use crate::cleanup::{self, ResourceName};
+use crate::console;
 use crate::lan::Lan;
 use crate::program::{CmdOutput, run, run_with_timeout};
 use crate::wait::within;
@@ -22,6 +24,14 @@ pub const GUEST_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The FAT partition, in the notation of mtools.
 const BOOT_PARTITION: &str = "@@8192S";
+
+/// A busy host can stall a guest for a minute, which a card's kernel must not take for a lockup.
+const LOCKUP_WORDS: &str = "watchdog_thresh=60 rcupdate.rcu_cpu_stall_timeout=120 ";
+
+/// Reserves memory for ramoops on x86-64, as the firmware's overlay does on a Pi.
+const RAMOOPS_WORDS: &str = "memmap=1M$0x10000000 ramoops.mem_address=0x10000000 \
+    ramoops.mem_size=0x10000 ramoops.record_size=0x4000 ramoops.console_size=0 \
+    ramoops.ftrace_size=0 ramoops.pmsg_size=0 ";
 
 /// An operating system and its machine, as `tests/guest/image` builds them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,6 +88,9 @@ pub struct Guest {
     qemu_options: &'static [&'static str],
     qemu: Option<Background>,
     pub adapters: Adapters,
+    /// From the next power-on, a panic of the kernel does not fail the test. The guest then restarts
+    /// within QEMU, so that its memory outlasts the restart as a board's does.
+    pub may_panic: bool,
     dhcp: Option<Arc<Background>>,
     lan: Arc<Lan>,
 }
@@ -176,6 +189,7 @@ impl Guest {
                 qemu_options: &[],
                 qemu: None,
                 adapters: Adapters::default(),
+                may_panic: false,
                 dhcp: Some(Arc::clone(&dhcp)),
                 lan: Arc::clone(lan),
             }
@@ -221,9 +235,14 @@ impl Guest {
         if self.system == System::Trixie && !cmdline.contains("cgroup_enable=memory") {
             cmdline.insert_str(0, "cgroup_disable=memory ");
         }
+        cmdline.insert_str(0, LOCKUP_WORDS);
+        if self.may_panic {
+            cmdline.insert_str(0, RAMOOPS_WORDS);
+        }
         let mut qemu = self.lan.command(&[]);
         qemu.arg(self.system.artifact("qemu"))
-            .args(["-nodefaults", "-no-reboot", "-display", "none"])
+            .args(["-nodefaults", "-display", "none"])
+            .args((!self.may_panic).then_some("-no-reboot"))
             .args(["-serial", "stdio", "-m", "512", "-smp", "1"])
             .args(["-accel", "tcg,tb-size=1024"])
             .args(self.system.machine_options())
@@ -245,7 +264,11 @@ impl Guest {
             .args(["-device", "virtio-rng-pci"]);
         qemu.arg("-kernel").arg(self.system.artifact("vmlinuz"));
         qemu.arg("-initrd").arg(self.system.artifact("initrd"));
-        self.qemu = Some(Background::start(&mut qemu));
+        self.qemu = Some(if self.may_panic {
+            Background::start(&mut qemu)
+        } else {
+            console::start_watched(&mut qemu)
+        });
     }
 
     /// Ends the LAN's DHCP and name server, unless another guest shares it.
@@ -255,6 +278,7 @@ impl Guest {
 
     /// Kills QEMU. The guest loses all that it has not written to its disk.
     pub fn cut_power(&mut self) {
+        console::check();
         self.qemu = None;
     }
 
@@ -368,14 +392,20 @@ impl Guest {
 
 impl Drop for Guest {
     fn drop(&mut self) {
+        let late_fault = console::watched_fault();
         if let Some(qemu) = self.qemu.take()
-            && std::thread::panicking()
+            && (std::thread::panicking() || late_fault.is_some())
         {
-            eprintln!("-- the guest's console\n{}\n--", qemu.output());
+            let console = qemu.output();
+            eprintln!("-- the guest's console\n{console}\n--");
+            let seconds = match console::kernel_fault(&console) {
+                Some(_) => "5",
+                None => "60",
+            };
             // `Self::ssh` panics at its timeout, and a second panic would abort the test's clean-up.
             let mut ssh = self.on_lan("timeout");
             ssh.args([
-                "60",
+                seconds,
                 "ssh",
                 "guest",
                 "uptime; sudo journalctl -u skep -n 60",
@@ -387,6 +417,9 @@ impl Drop for Guest {
         }
         self.name.tear_down();
         self.name.release();
+        if let Some(fault) = late_fault {
+            panic!("a guest's kernel has failed: {fault}");
+        }
     }
 }
 

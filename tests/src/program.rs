@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 /// Default timeout. A client command that takes longer is considered hung.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// How often the guests' consoles are read while a command runs.
+const CONSOLE_INTERVAL: Duration = Duration::from_millis(500);
 /// How often Docker's client is repeated after `update out of sequence`.
 const STALE_UPDATE_RETRIES_MAX: u32 = 3;
 
@@ -185,6 +187,7 @@ fn run_once(timeout: Duration, command: &mut Command, input: Option<&[u8]>) -> C
         err: text(err),
         elapsed,
     };
+    crate::console::check();
     assert!(code.is_some(), "timed out: {output}");
     observe(&output);
     output
@@ -192,7 +195,14 @@ fn run_once(timeout: Duration, command: &mut Command, input: Option<&[u8]>) -> C
 
 fn wait(child: &mut Child, deadline: Instant) -> Option<i32> {
     use std::os::unix::process::ExitStatusExt;
+    let mut next_check = Instant::now();
     while Instant::now() < deadline {
+        if Instant::now() >= next_check {
+            if crate::console::watched_fault().is_some() {
+                return None;
+            }
+            next_check = Instant::now() + CONSOLE_INTERVAL;
+        }
         if let Ok(Some(status)) = child.try_wait() {
             return Some(
                 status

@@ -45,6 +45,7 @@ pub(crate) fn observe(seen: &dyn Display) {
 /// grows with the wait, because most probes start a client process and would
 /// otherwise take the CPU from the agents.
 pub(crate) fn back_off(start: Instant) {
+    crate::console::check();
     std::thread::sleep((start.elapsed() / 4).clamp(POLL_MIN, POLL_MAX));
 }
 
