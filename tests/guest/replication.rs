@@ -11,7 +11,8 @@ fn a_replica_of_a_busy_volume_is_one_instant_and_the_writer_is_thawed() {
     guest.install(&[]).ok();
     let manager = Node::start_in(guest.lan(), "manager");
     let skep = |line: &str| manager.skep(&line.split(' ').collect::<Vec<_>>());
-    skep("swarm init").ok();
+    // The guest, which is a worker, creates the volume.
+    skep("swarm init --worker-access full").ok();
     let token = skep("swarm join-token -q worker");
     let address = manager.address();
     guest

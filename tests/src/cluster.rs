@@ -2,6 +2,9 @@
 //!
 //! Nodes are numbered from 0 and named `n0`, `n1`, and so on. The first ones are the managers.
 //!
+//! Its workers have full access, so that a test may send any request to any node and load images
+//! anywhere. A test of what an owner gets uses `start_with_defaults` or `init_with_defaults`.
+//!
 //! Invariant: dropping the cluster removes every node, whatever its state.
 
 use crate::admission;
@@ -82,19 +85,27 @@ impl Cluster {
     /// # Panics
     /// If the swarm does not form.
     pub fn start_in(lan: Lan, managers: usize, workers: usize) -> Self {
-        Self::start_with_binary(lan, &crate::skep(), managers, workers)
+        let cluster = Self::unjoined_in(lan, managers + workers);
+        cluster.init();
+        Self::form(cluster, managers, workers)
     }
 
-    /// Like [`Self::start_in`], with agents that run `binary`.
+    /// Like `start`, after a plain `swarm init`, which restricts the workers.
+    ///
+    /// # Panics
+    /// If the swarm does not form.
+    pub fn start_with_defaults(managers: usize, workers: usize) -> Self {
+        Self::start_with_binary(Lan::new(), &crate::skep(), managers, workers)
+    }
+
+    /// Like [`Self::start_with_defaults`], with agents that run `binary`.
     ///
     /// # Panics
     /// When the swarm does not form.
     pub fn start_with_binary(lan: Lan, binary: &Path, managers: usize, workers: usize) -> Self {
-        Self::form(
-            Self::start_agents(lan, binary, managers + workers),
-            managers,
-            workers,
-        )
+        let cluster = Self::start_agents(lan, binary, managers + workers);
+        cluster.init_with_defaults();
+        Self::form(cluster, managers, workers)
     }
 
     /// Starts a swarm of managers, each on a disk of `megabytes` MiB.
@@ -111,7 +122,9 @@ impl Cluster {
             node
         });
         let nodes = nodes.collect();
-        Self::form(Self { nodes }, managers, 0)
+        let cluster = Self { nodes };
+        cluster.init();
+        Self::form(cluster, managers, 0)
     }
 
     /// Returns how many elections the running nodes have won.
@@ -125,8 +138,8 @@ impl Cluster {
         self.running().map(wins).sum()
     }
 
+    /// Joins the other nodes to the swarm of the first.
     fn form(cluster: Self, managers: usize, workers: usize) -> Self {
-        cluster.init();
         for number in 1..managers + workers {
             let role = if number < managers {
                 "manager"
@@ -144,11 +157,21 @@ impl Cluster {
         cluster
     }
 
-    /// Runs `swarm init` on the first node.
+    /// Founds a swarm on the first node, in which workers have full access.
     ///
     /// # Panics
     /// If the command fails.
     pub fn init(&self) {
+        self[0]
+            .skep(&["swarm", "init", "--worker-access", "full"])
+            .ok();
+    }
+
+    /// Runs a plain `swarm init` on the first node.
+    ///
+    /// # Panics
+    /// If the command fails.
+    pub fn init_with_defaults(&self) {
         self[0].docker(&["swarm", "init"]).ok();
     }
 

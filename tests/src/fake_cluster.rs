@@ -93,6 +93,11 @@ impl FakeCluster {
                 ca_key_pem: "secret".into(),
                 ca_digest: "d".repeat(50),
             },
+            // The figures are the planner's and the dispatcher's, without the workers' grants.
+            spec: ClusterSpec {
+                labels: Labels::from([(WORKER_ACCESS_LABEL.to_owned(), "full".to_owned())]),
+                ..ClusterSpec::default()
+            },
             ..SwarmInit::default()
         })));
         // A new leader first waits to hear from all nodes.

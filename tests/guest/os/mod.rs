@@ -42,7 +42,10 @@ impl Board {
     /// Makes the board a worker of a new swarm, and returns its leader. The laptop's commands go there.
     fn join_a_leader(&self) -> Node {
         let leader = Node::start_in(&self.laptop.internet, "leader");
-        leader.skep(&["swarm", "init"]).ok();
+        // The board creates a replicated volume at its own socket.
+        leader
+            .skep(&["swarm", "init", "--worker-access", "full"])
+            .ok();
         let token = leader.skep(&["swarm", "join-token", "-q", "worker"]);
         let address = leader.address();
         self.root(&format!(

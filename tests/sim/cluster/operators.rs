@@ -273,7 +273,7 @@ impl Cluster {
     }
 
     pub(crate) fn init_swarm(&mut self) {
-        let init = SwarmInit {
+        let mut init = SwarmInit {
             advertise_addr: self.nodes[0].addr().to_string(),
             founding: BootstrapCa {
                 node: id(0),
@@ -283,6 +283,9 @@ impl Cluster {
             },
             ..SwarmInit::default()
         };
+        // The scenarios that are about restricted workers restrict them.
+        let labels = &mut init.spec.labels;
+        labels.insert(WORKER_ACCESS_LABEL.into(), "full".into());
         let subject = Subject::Node(0, Some(Availability::Active));
         let response = self.request(0, Request::SwarmInit(Box::new(init)), subject);
         assert!(response.is_some(), "swarm init succeeds");

@@ -78,12 +78,17 @@ fn host_at(addr: SocketAddr) -> NodeId {
 }
 
 impl SimNetwork {
-    /// Returns a cluster of the single node `n1`.
+    /// Returns a cluster of the single node `n1`. As in `cluster`, workers have full access.
     pub(super) fn new() -> Self {
         Self::bootstrap(true)
     }
 
     fn bootstrap(has_gossip: bool) -> Self {
+        let label = (WORKER_ACCESS_LABEL.to_owned(), "full".to_owned());
+        Self::bootstrap_with(has_gossip, Labels::from([label]))
+    }
+
+    fn bootstrap_with(has_gossip: bool, labels: Labels) -> Self {
         let mut net = Self {
             hosts: BTreeMap::new(),
             now: Millis(1000),
@@ -100,6 +105,10 @@ impl SimNetwork {
                 ca_cert_pem: "authority".into(),
                 ca_key_pem: "secret".into(),
                 ca_digest: "d".repeat(50),
+            },
+            spec: ClusterSpec {
+                labels,
+                ..ClusterSpec::default()
             },
             ..SwarmInit::default()
         };
@@ -122,6 +131,11 @@ impl SimNetwork {
     /// Returns a cluster in which the managers are numbered first, then the workers.
     pub(super) fn cluster(managers: usize, workers: usize) -> Self {
         Self::bootstrap(true).join_nodes(managers, workers)
+    }
+
+    /// Like `cluster`, after a plain `swarm init`, which restricts the workers.
+    pub(super) fn cluster_with_defaults(managers: usize, workers: usize) -> Self {
+        Self::bootstrap_with(true, Labels::new()).join_nodes(managers, workers)
     }
 
     /// Like `cluster`, but without gossip, so that connections determine liveness.
