@@ -7,6 +7,7 @@
 use crate::discovery::NodeRouteInfo;
 use crate::model::*;
 use crate::state::State;
+use crate::state::kept_access::KeptAccess;
 use crate::wire::ClusterInfo;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +25,10 @@ struct Grant {
 pub(crate) struct Restrictions {
     pub(crate) access: WorkerAccess,
     grants: BTreeMap<NodeId, Grant>,
+    /// The workers on which a service keeps its view of the other nodes. If there are any, they
+    /// follow the rest in the encoding, where 0.5.0 ignores them.
+    #[serde(skip)]
+    pub(crate) viewers: BTreeSet<NodeId>,
     #[serde(skip)]
     overlays: BTreeSet<NetworkId>,
     /// The names and aliases of all services, in lower case.
@@ -31,11 +36,17 @@ pub(crate) struct Restrictions {
     service_names: BTreeSet<String>,
 }
 
+/// Returns true if the cluster info lists some node not as a manager, so that its claims are filtered.
+pub(crate) fn has_workers(state: &State) -> bool {
+    state.nodes().any(|node| node.raft_id.is_none())
+}
+
 impl Restrictions {
     fn new(access: WorkerAccess) -> Self {
         Self {
             access,
             grants: BTreeMap::new(),
+            viewers: BTreeSet::new(),
             overlays: BTreeSet::new(),
             service_names: BTreeSet::new(),
         }
@@ -46,7 +57,9 @@ impl Restrictions {
     pub(crate) fn encode(state: &State) -> Option<Vec<u8>> {
         let access = state.cluster()?.worker_access();
         let mut restrictions = (access != WorkerAccess::Full).then(|| Self::new(access))?;
-        for node in state.nodes() {
+        // Without grants, a fleet of managers need not send its cluster info for each new task.
+        let needs_grants = has_workers(state);
+        for node in state.nodes().filter(|_| needs_grants) {
             let grant = restrictions.grants.entry(node.id.clone()).or_default();
             let live = state.assignments_on(&node.id).filter(|item| item.is_live());
             grant.services.extend(live.map(|item| item.service.clone()));
@@ -58,14 +71,20 @@ impl Restrictions {
                 ips.or_default().insert(address.ip);
             }
         }
-        Some(crate::wal::writer::encode(&restrictions))
+        let mut bytes = crate::wal::writer::encode(&restrictions);
+        let viewers = KeptAccess::of(state).viewers(state);
+        if !viewers.is_empty() {
+            bytes.extend(crate::wal::writer::encode(&viewers));
+        }
+        Some(bytes)
     }
 
     /// Decodes the restrictions in the cluster info. An invalid entry grants nothing.
     pub(crate) fn decode(info: &ClusterInfo) -> Option<Self> {
         let bytes = info.restrictions()?;
-        let mut restrictions =
-            postcard::from_bytes(&bytes).unwrap_or(Self::new(WorkerAccess::None));
+        let (mut restrictions, rest) =
+            postcard::take_from_bytes(&bytes).unwrap_or((Self::new(WorkerAccess::None), &[]));
+        restrictions.viewers = postcard::from_bytes(rest).unwrap_or_default();
         let overlays = info.networks.iter().filter(|item| item.is_overlay());
         restrictions.overlays = overlays.map(|network| network.id.clone()).collect();
         let names = info.directory.iter().flat_map(|entry| &entry.names);

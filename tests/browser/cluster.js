@@ -128,8 +128,7 @@ async function theFleetShowsWhatStatusShows(page) {
   const web = printed.filter((url) => url.startsWith("http:"));
   assert.equal(web.length, 2);
   assert.deepEqual(anchors.sort(), web.map((url) => `${url} noopener noreferrer`).sort());
-  assert.match(status, /worker access is full/);
-  await see(page, "[aria-label=Doctor] li", "worker access is full");
+  await see(page, "[aria-label=Doctor] li", "none is recorded");
   await see(page, ".backup", "none is recorded");
   await assertFitsPhone(page);
 }

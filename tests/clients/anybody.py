@@ -83,13 +83,14 @@ def the_swarm():
     assert spec["Raft"]["SnapshotInterval"] == 5000, spec
     assert spec["Dispatcher"] == {"HeartbeatPeriod": 6 * SECOND}, spec
     assert spec["CAConfig"]["NodeCertExpiry"] == 7000 * 3600 * SECOND, spec
-    assert spec["Labels"] == {"place": "shelf"}, spec
+    assert spec["Labels"]["place"] == "shelf", spec
     assert swarm.attrs["DefaultAddrPool"] == ["10.20.0.0/16"], swarm.attrs
     assert swarm.attrs["SubnetSize"] == 26, swarm.attrs
     before = swarm.attrs["JoinTokens"]
     assert swarm.update(rotate_worker_token=True, labels={"place": "attic"})
     swarm.reload()
-    assert swarm.attrs["Spec"]["Labels"] == {"place": "attic"}
+    # Only skep has a label of its own, which an update keeps.
+    assert swarm.attrs["Spec"]["Labels"] == {**spec["Labels"], "place": "attic"}
     assert swarm.attrs["JoinTokens"]["Worker"] != before["Worker"]
     assert swarm.attrs["JoinTokens"]["Manager"] == before["Manager"]
     refused(503, "already part of a swarm", client.swarm.init)

@@ -253,9 +253,9 @@ impl AffectedNodes {
     pub(crate) fn add_change(&mut self, state: &State, change: &Change) {
         self.listing = self.listing || listing::is_affected_by(state, change);
         // Under restricted access, the cluster info also lists each node's tasks.
-        self.directory |= state
-            .cluster()
-            .is_some_and(|item| item.worker_access() != WorkerAccess::Full);
+        self.directory = self.directory
+            || state.restricts_workers()
+                && (matches!(change, Change::PutNode(_)) || crate::access::has_workers(state));
         let record = state.record_change(change);
         self.cluster_info |= record.is_some_and(|record| record.kind.is_sent_to_nodes);
         match change {

@@ -223,6 +223,9 @@ impl Engine {
         if has_changed {
             self.on_liveness_changed();
         }
+        if !out.changed.is_empty() {
+            has_changed |= self.replan_worker_access(&out.changed);
+        }
         self.stale_routes.nodes.extend(out.changed);
         if let Some(duplicate) = out.twin {
             has_changed |= self.handle_duplicate(at, duplicate);
@@ -275,6 +278,7 @@ impl Engine {
                 .gossip
                 .as_ref()
                 .map_or_else(Vec::new, Gossip::named_out_of_reach),
+            is_past_trial: self.fallback_log_version.is_none(),
         }
     }
 

@@ -357,6 +357,14 @@ impl Engine {
     }
 
     pub(super) fn plan(&mut self, at: Moment, effects: &mut AnyEffects) {
+        // These changes go alone, so that no task is placed by the rules that they end.
+        let changes = self.plan_worker_access();
+        if !changes.is_empty() {
+            if let Some(manager) = &mut self.manager {
+                manager.is_plan_stale = false;
+            }
+            return self.propose(at, changes, None, effects);
+        }
         let Some(manager) = &mut self.manager else {
             return;
         };

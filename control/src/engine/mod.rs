@@ -436,10 +436,7 @@ impl Engine {
             cluster_info: self.cluster_info.as_deref(),
             node_records: &self.node_records,
             floating: &self.floating,
-            access: self
-                .restrictions
-                .as_ref()
-                .map_or(WorkerAccess::Full, |it| it.access),
+            restrictions: self.restrictions.as_ref(),
             leader_wait_ms: self.leader_wait_ms(self.now),
             required_version: self.required_log_version,
             corruption: self.damage.as_deref().filter(|_| is_lost),

@@ -346,6 +346,7 @@ impl Engine {
     ) {
         // Users, autopilot, joins and restores all demote managers, and each passes here.
         changes.extend(crate::state::key_holders::follow(&self.state, &changes));
+        changes.extend(crate::state::kept_access::follow(&self.state, &changes));
         let required = crate::state::required_version(&changes);
         let outdated = self.outdated_managers(required);
         if !outdated.is_empty() {

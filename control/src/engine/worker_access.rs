@@ -1,23 +1,76 @@
-//! Decides whose messages this node accepts as a manager's, when `swarm update --worker-access`
-//! has restricted what workers may read and change.
+//! Decides when the leader restricts the workers of a fleet that 0.5.0 has left open, and whose
+//! messages this node accepts as a manager's while workers are restricted.
 //!
 //! A demoted manager keeps its old certificate until it expires, so the role in a
 //! certificate is not enough: the sender must also be a manager today.
 
 use super::*;
 use crate::access::Restrictions;
+use crate::state::Change;
+use crate::state::kept_access::{self, Closing, KeptAccess};
 
 /// How long a node waits for one of the managers that it knows before it accepts
 /// any manager's certificate, in ms. All may have been replaced while it was off.
 const ORPHAN_TIMEOUT_MS: u64 = 60_000;
 
 impl Engine {
-    /// Takes the restrictions from the cluster info. Returns whether the access changed.
+    /// Returns the leader's changes that close the fleet, or that update what its workers keep.
+    pub(super) fn plan_worker_access(&self) -> Vec<Change> {
+        match kept_access::close(&self.state) {
+            Some(closing) if self.may_close(&closing) => closing.changes,
+            Some(_) => Vec::new(),
+            None => kept_access::review(&self.state, |node| {
+                let condition = self.gossip.as_ref()?.record(node)?.body().condition;
+                // An agent that has just started may gossip before it has listed its images.
+                let is_measured = condition != crate::gossip::Condition::default();
+                is_measured.then_some(condition.images.ids)
+            }),
+        }
+    }
+
+    /// 0.5.0 knows nothing of what workers keep. As the leader, it would take that away. As a worker,
+    /// it would hide its containers from a service that keeps its view on another one.
+    fn may_close(&self, closing: &Closing) -> bool {
+        let is_awaited = |node: &&Node| {
+            node.spec.role == NodeRole::Manager
+                || node.raft_id.is_some()
+                || closing.viewers.iter().any(|viewer| *viewer != node.id)
+                    && self.liveness.state(&node.id) != NodeState::Down
+        };
+        let mut awaited = self.state.nodes().filter(is_awaited);
+        awaited.all(|node| self.is_past_trial(&node.id))
+    }
+
+    /// Returns true if the node runs a later version than 0.5.0, and will not fall back.
+    fn is_past_trial(&self, node: &NodeId) -> bool {
+        if self.node.as_ref() == Some(node) {
+            return self.fallback_log_version.is_none();
+        }
+        let record = self.gossip.as_ref().and_then(|gossip| gossip.record(node));
+        record.is_some_and(|record| record.is_past_trial())
+    }
+
+    /// Has the leader plan again if it waits for the gossip of one of the `changed` nodes. Returns
+    /// true if so.
+    pub(super) fn replan_worker_access(&mut self, changed: &BTreeSet<NodeId>) -> bool {
+        let Some(cluster) = self.state.cluster().filter(|_| self.is_leader()) else {
+            return false;
+        };
+        let is_waiting = !cluster.spec.labels.contains_key(WORKER_ACCESS_LABEL)
+            || !KeptAccess::of(&self.state).unseen.is_disjoint(changed);
+        if let Some(manager) = self.manager.as_mut().filter(|_| is_waiting) {
+            manager.is_plan_stale = true;
+        }
+        is_waiting
+    }
+
+    /// Takes the restrictions from the cluster info. Returns whether any node's access changed.
     pub(super) fn update_restrictions(&mut self) -> bool {
-        let before = self.restrictions.as_ref().map(|it| it.access);
+        let access = |it: &Restrictions| (it.access, it.viewers.clone());
+        let before = self.restrictions.as_ref().map(access);
         self.restrictions = self.cluster_info.as_deref().and_then(Restrictions::decode);
         self.restrict_gossip();
-        before != self.restrictions.as_ref().map(|it| it.access)
+        before != self.restrictions.as_ref().map(access)
     }
 
     /// Makes gossip accept claims about other nodes only from managers.

@@ -140,6 +140,8 @@ pub(crate) struct Addenda {
     pub(crate) floating_claims: Vec<u8>,
     /// Some of the nodes that are up, and that this node cannot reach.
     pub(crate) out_of_reach: Vec<NodeId>,
+    /// The node's binary is not on trial. 0.5.0 never says so.
+    pub(crate) is_past_trial: bool,
 }
 
 impl Addenda {
@@ -170,6 +172,9 @@ impl Addenda {
         }
         if !self.out_of_reach.is_empty() {
             put(OUT_OF_REACH, postcard::to_vec(&self.out_of_reach));
+        }
+        if self.is_past_trial {
+            put(PAST_TRIAL, Ok(Vec::new()));
         }
         for (id, ports) in &self.exposed_ports {
             if let Some(part) = parts.get_mut(&PartKey {
@@ -209,6 +214,7 @@ const FLOATING_CLAIMS: u8 = 20;
 const MACHINE_FAULTS: u8 = 21;
 const OUT_OF_REACH: u8 = 22;
 const AGENT_FAULTS: u8 = 23;
+const PAST_TRIAL: u8 = 24;
 #[cfg(feature = "next")]
 const NEXT: u8 = 200;
 
@@ -431,6 +437,11 @@ impl Record {
         self.part(OUT_OF_REACH)
             .and_then(decode_part)
             .unwrap_or_default()
+    }
+
+    /// Returns [`Addenda::is_past_trial`].
+    pub(crate) fn is_past_trial(&self) -> bool {
+        self.part(PAST_TRIAL).is_some()
     }
 
     /// Returns true if its owner has more images than the record lists.

@@ -41,7 +41,7 @@ pub(crate) use steps::{StepJudge, StepState, Steps};
 use crate::ipam::allocator::{AllocationError, Allocator};
 use crate::model::*;
 use crate::random::Random;
-use crate::state::{Change, State};
+use crate::state::{Change, State, socket_users};
 use crate::volumes;
 use scheduler::filter::{FailureCounts, FilterFailure, Requirement, explain};
 use scheduler::node_usage::NodeLoads;

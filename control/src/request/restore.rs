@@ -4,6 +4,7 @@
 //! stay in the swarm as workers, as after `--force-new-cluster`.
 
 use super::*;
+use crate::state::kept_access;
 use crate::state::{Backup, LogPosition, RESTORE_INDEX_JUMP};
 use crate::wire::Contact;
 
@@ -94,10 +95,15 @@ impl SwarmRestore {
         let mut changes = demote_other_managers(&state, id);
         // The lost managers' cards still have the CA's key, and may have been stolen.
         changes.extend(crate::state::key_holders::follow(&state, &changes));
+        changes.extend(kept_access::follow(&state, &changes));
         changes.push(Change::PutNode(Box::new(own.clone())));
         changes.extend(force_new_changes(&state, &init, random)?);
         changes.extend(super::nightly::suspend(&state)?);
         state.apply(index, wall, changes);
+        // The only manager runs this version, so a backup of 0.5.0 need not be open for an instant.
+        if let Some(closing) = kept_access::close(&state) {
+            state.apply(index + 1, wall, closing.changes);
+        }
         Ok((state, own))
     }
 }

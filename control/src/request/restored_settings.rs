@@ -91,6 +91,8 @@ const RECORDS: &[(&str, Fate)] = &[
     ("join-token", Internal),
     ("last-backup", Internal),
     ("key-holder", Internal),
+    ("kept-access", Internal),
+    ("kept-images", Internal),
     ("backup-log", Internal),
     ("backed-up-data", Internal),
     ("known-data", Internal),

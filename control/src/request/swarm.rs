@@ -94,6 +94,7 @@ pub(crate) fn new_cluster(
     let mut spec = with_defaults(init.spec.clone());
     // The labels are public, so the token must not stay in them.
     let preset_token = spec.labels.remove(PRESET_TOKEN_LABEL);
+    spec.set_default_worker_access();
     check(&spec)?;
     let availability = availability(init)?;
     let data_path_port = match init.data_path_port {
@@ -490,7 +491,7 @@ mod preset_tests {
         let token = format!("SWMTKN-1-ca-{}", "7".repeat(TOKEN_SECRET_LEN));
         let cluster = take(&token).unwrap();
         assert_eq!(cluster.worker_token, token);
-        assert!(cluster.spec.labels.is_empty());
+        assert!(!cluster.spec.labels.contains_key(PRESET_TOKEN_LABEL));
         for bad in ["", "SWMTKN-1-ca-7", &token.replace("ca", "other")] {
             assert!(take(bad).is_err(), "{bad}");
         }

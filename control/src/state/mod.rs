@@ -12,12 +12,14 @@ mod change;
 pub(crate) mod dependencies;
 #[doc(hidden)]
 pub(crate) mod fencing;
+pub(crate) mod kept_access;
 pub(crate) mod key_holders;
 mod lookup;
 mod network_index;
 pub mod records;
 pub(crate) mod revise;
 mod snapshot;
+pub(crate) mod socket_users;
 pub(crate) mod spec_diff;
 mod stacks;
 mod totals;
@@ -34,6 +36,7 @@ pub(crate) use backup::RESTORE_INDEX_JUMP;
 pub use backup::{BACKUP_BYTES_MAX, Backup, LogPosition};
 pub use change::Change;
 pub(crate) use lookup::not_found;
+pub use socket_users::avoids_restricted_workers;
 pub use version::{FIRST_VERSION, VERSION};
 pub(crate) use version::{add_marker, required_version, split_marker};
 

@@ -135,6 +135,11 @@ const NIGHTLY_BACKUP: RecordKind = RecordKind::for_managers("nightly-backup", 25
 /// The former managers, under their IDs. The quota allows about 500.
 const KEY_HOLDER: RecordKind = RecordKind::for_managers("key-holder", 128 << 10);
 
+/// What restricted workers keep from the time when they were trusted, under the empty ID.
+const KEPT_ACCESS: RecordKind = RecordKind::for_managers("kept-access", 1 << 20);
+/// The images among that, under each worker's ID. The quota allows 3 kB for each of 1,000.
+const KEPT_IMAGES: RecordKind = RecordKind::for_managers("kept-images", 3 << 20);
+
 /// The swarm's enrolment as a site, its order and its progress, under the empty ID.
 const SITE: RecordKind = RecordKind::for_managers("site", 512 << 10);
 /// The keys that the site has made for itself, under the empty ID. No backup has them.
@@ -180,6 +185,8 @@ pub(crate) const KINDS: &[&RecordKind] = &[
     &LAST_BACKUP,
     &NIGHTLY_BACKUP,
     &KEY_HOLDER,
+    &KEPT_ACCESS,
+    &KEPT_IMAGES,
     &SITE,
     &SITE_KEYS,
     #[cfg(test)]
@@ -221,6 +228,8 @@ impl RecordKind {
             &IMAGE_UPDATES,
             &JOIN_LEDGER,
             &KEY_HOLDER,
+            &KEPT_ACCESS,
+            &KEPT_IMAGES,
             &SITE,
             &SITE_KEYS,
         ]
@@ -299,6 +308,14 @@ impl Record for crate::model::nightly::NightlyBackup {
 
 impl Record for super::key_holders::KeyHolder {
     const KIND: &'static RecordKind = &KEY_HOLDER;
+}
+
+impl Record for super::kept_access::KeptAccess {
+    const KIND: &'static RecordKind = &KEPT_ACCESS;
+}
+
+impl Record for super::kept_access::KeptImages {
+    const KIND: &'static RecordKind = &KEPT_IMAGES;
 }
 
 impl Record for alerts::AlertSettings {
@@ -629,6 +646,8 @@ mod compat {
         skep_compat::json::<crate::model::backup::LastBackup>("last-backup");
         skep_compat::json::<crate::model::nightly::NightlyBackup>("nightly-backup");
         skep_compat::json::<crate::state::key_holders::KeyHolder>("key-holder");
+        skep_compat::json::<crate::state::kept_access::KeptAccess>("kept-access");
+        skep_compat::json::<crate::state::kept_access::KeptImages>("kept-images");
         skep_compat::json::<crate::model::os::OsUpdate>("os-update");
         skep_compat::json::<crate::model::HostPath>("host-path");
         skep_compat::json::<crate::model::replication::ReplicatedVolume>("replicated-volume");

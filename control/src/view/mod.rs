@@ -129,8 +129,8 @@ pub struct View<'a> {
     pub(crate) node_records: &'a NodeRecords,
     pub(crate) floating: &'a floating::Election,
     pub(crate) leader_wait_ms: u64,
-    /// Decoded from that cluster info.
-    pub(crate) access: WorkerAccess,
+    /// Decoded from that cluster info. `None` if workers have full access.
+    pub(crate) restrictions: Option<&'a crate::access::Restrictions>,
     /// The log format version that this node would need to be a Raft member, if it is too old.
     pub(crate) required_version: Option<u16>,
     /// Describes the corruption of its log, until other managers have resent the state.
@@ -282,8 +282,20 @@ impl<'a> View<'a> {
     }
     /// Returns what workers may do in this swarm, on workers too.
     pub fn worker_access(&self) -> WorkerAccess {
+        let sent = self.restrictions.map_or(WorkerAccess::Full, |it| it.access);
         self.cluster()
-            .map_or(self.access, |it| it.worker_access().min(self.access))
+            .map_or(sent, |it| it.worker_access().min(sent))
+    }
+    /// Returns true if a service on this restricted worker keeps its view of the other nodes.
+    pub fn keeps_view(&self, worker: &NodeId) -> bool {
+        match self.restrictions {
+            Some(restrictions) => restrictions.viewers.contains(worker),
+            // A manager may apply the change that closes the fleet before it gets the cluster info.
+            None => {
+                let kept = crate::state::kept_access::KeptAccess::of(self.state);
+                kept.viewers(self.state).contains(worker)
+            }
+        }
     }
     /// Returns the role that a peer is treated as. Where workers are restricted, a
     /// manager's certificate counts only while the node is a manager.

@@ -246,7 +246,13 @@ const SERVICE_COMMANDS: &[(&str, MustMatch)] = &[
     ("swarm unlock", All),
     ("swarm update --task-history-limit 4", All),
     ("swarm update --cert-expiry 1m", All),
-    ("info --format '{{json .Swarm.Cluster.Spec}}'", All),
+    // Only skep's spec has a label, for the workers' access.
+    (
+        "info --format '{{with .Swarm.Cluster.Spec}}{{.Name}} {{json .Orchestration}} \
+         {{json .Raft}} {{json .Dispatcher}} {{json .CAConfig}} {{json .TaskDefaults}} \
+         {{json .EncryptionConfig}}{{end}}'",
+        All,
+    ),
     ("service ls", All),
     ("service ls --format json", All),
     (

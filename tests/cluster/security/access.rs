@@ -1,8 +1,54 @@
 //! Tests access control: `--worker-access` for workers, IP forwarding for LAN neighbors, and
 //! autolock for a manager's disk.
 
-use skep_tests::{Client, Cluster, Lan, Node, until};
+use serde_json::json;
+use skep_tests::{Client, Cluster, Lan, Node, run, sample, until};
+use std::fs;
 use std::sync::Arc;
+
+#[test]
+fn after_a_plain_init_a_worker_gets_no_secret_of_another_board() {
+    const REMEDY: &str = "--worker-access full";
+    let cluster = Cluster::start_with_defaults(1, 1);
+    let [manager, worker] = [&cluster[0], &cluster[1]];
+    cluster.load("busybox");
+    let dir = manager.dir().join("shop");
+    fs::create_dir(&dir).unwrap();
+    fs::write(dir.join("password"), "hunter2").unwrap();
+    let db = json!({"image": "busybox", "command": "sleep 1d", "secrets": ["password"],
+        "deploy": {"placement": {"constraints": ["node.role==manager"]}}});
+    let file = json!({"services": {"db": db}, "secrets": {"password": {"file": "./password"}}});
+    fs::write(dir.join("compose.yaml"), file.to_string()).unwrap();
+    let skep = |node: &Node, line: &str| {
+        let mut command = node.client_command(Client::Skep);
+        run(command.args(line.split(' ')).current_dir(&dir))
+    };
+    skep(manager, "compose up -d --wait").ok();
+
+    let read_secret = "compose -p shop exec -T db cat /run/secrets/password";
+    for line in [
+        read_secret,
+        "service inspect shop_db",
+        "compose up -d",
+        "compose ps",
+        "secret ls",
+        "swarm update --worker-access full",
+    ] {
+        skep(worker, line).fails_with(REMEDY);
+    }
+    skep(worker, "exec shop-db-1 cat /run/secrets/password").fails();
+    let load = format!("load -i {}", sample("web1").display());
+    let loaded = skep(worker, &load);
+    assert!(loaded.ok().contains(REMEDY), "{loaded}");
+    skep(manager, "image prefetch web:1").fails_with(REMEDY);
+    let status = skep(manager, "status");
+    assert!(!status.out.contains("worker access"), "{status}");
+
+    skep(manager, "swarm update --worker-access full").ok();
+    until("the owner's choice applies", || {
+        (skep(worker, read_secret).out == "hunter2").then_some(())
+    });
+}
 
 #[test]
 fn worker_access_decides_what_a_workers_socket_may_do() {
@@ -32,7 +78,7 @@ fn worker_access_decides_what_a_workers_socket_may_do() {
         manager
             .skep(&["doctor"])
             .out
-            .contains("can run privileged containers on every board")
+            .contains("worker access is full")
     );
     let container = manager.skep(&["ps", "-q"]).ok().to_owned();
     let token = cluster.token("worker");

@@ -118,7 +118,7 @@ fn restricted_worker_cannot_fetch_images_that_it_does_not_need() {
     // A restricted worker is not trusted to resolve an image name.
     cluster[1].load("web1");
     let output = cluster[0].skep(&["image", "prefetch", "web:1"]);
-    output.fails_with("workers are not queried while their access is restricted");
+    output.fails_with("a load on a worker does not count");
 
     // A delta bundle requests layers without naming their image.
     let bundle = create_delta_bundle(&cluster[0]);

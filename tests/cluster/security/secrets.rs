@@ -10,7 +10,7 @@ const PRINT_FILES: &str = "cat /run/secrets/pass /etc/app.conf; stat -c %a:%u /r
 
 #[test]
 fn secrets_work_without_managers_and_are_never_on_disk_in_plain_text() {
-    let mut cluster = Cluster::start(1, 2);
+    let mut cluster = Cluster::start_with_defaults(1, 2);
     cluster.load("busybox");
     create_object(&cluster[0], "secret", &["first"], FIRST);
     create_object(&cluster[0], "secret", &["second"], SECOND);
@@ -70,7 +70,7 @@ fn secrets_work_without_managers_and_are_never_on_disk_in_plain_text() {
 /// files but not the container.
 #[test]
 fn a_container_made_before_a_power_cut_has_its_secret_after_it() {
-    let mut cluster = Cluster::start(1, 0);
+    let mut cluster = Cluster::start_with_defaults(1, 0);
     cluster.load("busybox");
     create_object(&cluster[0], "secret", &["pass"], FIRST);
     let args = "service create -d --name vault --secret pass --restart-delay 1h \

@@ -31,7 +31,7 @@ fn wait_for_disk(node: &Node, name: &str, is_stored: bool) {
 
 #[test]
 fn stored_files_outlast_a_boot_without_a_manager_but_not_their_tasks() {
-    let mut cluster = Cluster::start(1, 1);
+    let mut cluster = Cluster::start_with_defaults(1, 1);
     cluster.load("busybox");
     for (name, create, label, _) in CASES {
         create_file(&cluster[0], &format!("{create} {name}"), &content(name));

@@ -38,6 +38,8 @@ pub struct PeerStream {
     pub stream: Box<dyn Duplex>,
     /// The peer's API access level.
     pub access: WorkerAccess,
+    /// A service on that restricted worker keeps its view of the other nodes.
+    pub keeps_view: bool,
     /// The API accepts the caller header only from a manager.
     pub is_manager: bool,
 }

@@ -173,7 +173,10 @@ fn limits_restart_with_the_token_or_on_request_and_survive_other_updates() {
     node.set_labels(&[(USES, "unlimited"), (EXPIRES, "never")])
         .unwrap();
     assert_eq!(node.allowance(), JoinAllowance::default());
-    assert_eq!(node.cluster().spec.labels, Labels::new());
+    assert_eq!(
+        node.cluster().spec.labels,
+        labels(&[(WORKER_ACCESS_LABEL, "none")])
+    );
     assert_eq!(node.engine.view().state().file_bytes(), 0);
 }
 

@@ -27,6 +27,7 @@ mod tasks;
 mod updates;
 mod upgrade;
 mod verdicts;
+mod worker_default;
 
 use super::*;
 use crate::wal::format::SEGMENT_BYTES;

@@ -5,12 +5,12 @@ use super::*;
 use crate::request::SwarmRestore;
 use crate::state::{Backup, LogPosition};
 
-fn backup_of(node: &TestNode) -> Backup {
+pub(super) fn backup_of(node: &TestNode) -> Backup {
     let view = node.engine.view();
     Backup::decode(&Backup::encode(view.state(), view.log_position().term)).unwrap()
 }
 
-fn restore_on(number: usize, backup: &Backup) -> SwarmRestore {
+pub(super) fn restore_on(number: usize, backup: &Backup) -> SwarmRestore {
     let mut init = SwarmInit {
         advertise_addr: addr(&id(number)).to_string(),
         ..SwarmInit::default()
@@ -31,7 +31,11 @@ fn create_on_workers(net: &mut SimNetwork, name: &str, replicas: u64) {
     net.run(2_000);
 }
 
-fn update_service(net: &mut SimNetwork, name: &str, change: impl FnOnce(&mut ServiceSpec)) {
+pub(super) fn update_service(
+    net: &mut SimNetwork,
+    name: &str,
+    change: impl FnOnce(&mut ServiceSpec),
+) {
     let leader = net.leader();
     let service = net.node(leader).service(name);
     let mut spec = service.spec;

@@ -1,21 +1,25 @@
 //! What workers may do to the swarm.
 
-use crate::model::Cluster;
+use crate::model::{Cluster, ClusterSpec};
 use serde::{Deserialize, Serialize};
 use std::str::FromStr;
 
 /// The swarm's label that holds its [`WorkerAccess`].
 pub const WORKER_ACCESS_LABEL: &str = "skep.worker-access";
 
+/// Ends each refusal that the worker access causes.
+pub const WORKER_ACCESS_REMEDY: &str =
+    "trust all workers with `skep swarm update --worker-access full` on a manager";
+
 /// What a worker's API socket may do beyond its own node, least first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum WorkerAccess {
     /// Only what its own containers need.
+    #[default]
     None,
     /// It may also list and inspect services, tasks, nodes and networks.
     Read,
     /// Everything that a manager's socket may do, except reading keys and tokens.
-    #[default]
     Full,
 }
 
@@ -39,9 +43,18 @@ impl FromStr for WorkerAccess {
     }
 }
 
+impl ClusterSpec {
+    /// Stores the default, unless the owner has chosen. It must be stored, because a manager that
+    /// runs 0.5.0 takes a missing label for `full`.
+    pub(crate) fn set_default_worker_access(&mut self) {
+        let label = self.labels.entry(WORKER_ACCESS_LABEL.to_owned());
+        label.or_insert_with(|| WorkerAccess::default().as_str().to_owned());
+    }
+}
+
 impl Cluster {
-    /// Returns what workers may do. A value that this version does not know
-    /// allows nothing.
+    /// Returns what workers may do. A value that this version does not know allows nothing. Only a
+    /// fleet that 0.5.0 has founded lacks the label, until its leader has closed it.
     pub fn worker_access(&self) -> WorkerAccess {
         let label = self.spec.labels.get(WORKER_ACCESS_LABEL);
         label.map_or(WorkerAccess::Full, |text| {

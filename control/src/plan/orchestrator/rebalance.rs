@@ -133,7 +133,10 @@ fn pick_task<'a>(
     );
     for index in 0..loads.nodes.len() {
         let is_penalized = loads.nodes[index].failure_penalty(number, service.revision) > 0;
-        if is_penalized || loads.failed_filter(index, number, &requirement).is_some() {
+        if is_penalized
+            || !socket_users::suits(input.state, &service.spec, loads.nodes[index].node)
+            || loads.failed_filter(index, number, &requirement).is_some()
+        {
             continue;
         }
         match eligible_at(index, loads) {

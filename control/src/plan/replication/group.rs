@@ -4,6 +4,7 @@ use super::grouping::{Keys, Use};
 use super::*;
 use crate::error::ApiError;
 use crate::model::replication::replicate_options;
+use crate::state::kept_access::KeptAccess;
 
 /// A service that mounts a volume of the group.
 #[derive(Clone)]
@@ -212,15 +213,26 @@ impl<'a> Group<'a> {
         self.users.iter().all(|user| user.allows(state, node))
     }
 
-    /// Returns true if the node may have a copy. A restricted worker has no data that it could not
+    /// Returns true if the services could take over on the node as it is.
+    pub(super) fn suits(&self, state: &State, node: &Node) -> bool {
+        let suits = |user: &User<'_>| socket_users::suits(state, &user.service.spec, node);
+        self.allows(state, node) && self.users.iter().all(suits)
+    }
+
+    /// Returns true if the node may have a copy. A restricted worker gets no data that it could not
     /// mount. While no service says which that is, it only keeps what it has.
     pub(super) fn may_hold(&self, state: &State, node: &Node) -> bool {
-        let access = state.cluster().map(|cluster| cluster.worker_access());
-        let is_trusted = access == Some(WorkerAccess::Full) || node.spec.role == NodeRole::Manager;
+        let is_trusted = !state.restricts_workers() || node.spec.role == NodeRole::Manager;
+        // A replica from before the fleet was closed may be the only one.
+        let is_kept = || {
+            let kept = KeptAccess::of(state).replicas;
+            let mut holders = self.volumes.iter().filter_map(|(name, _)| kept.get(*name));
+            holders.any(|workers| workers.contains(&node.id))
+        };
         match self.users.is_empty() {
             _ if is_trusted => true,
             true => self.replicas().contains(&node.id),
-            false => self.allows(state, node),
+            false => self.allows(state, node) || is_kept(),
         }
     }
 

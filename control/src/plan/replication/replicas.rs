@@ -83,7 +83,7 @@ pub(super) fn review(
                 .map(|notes| notes.points);
             let is_current = is_current(input, group, &node.id);
             (
-                !group.allows(state, node),
+                !group.suits(state, node),
                 !is_current,
                 std::cmp::Reverse(points),
             )
@@ -91,7 +91,7 @@ pub(super) fn review(
         sound.truncate(wanted);
         is_complete =
             sound.len() == wanted && sound.iter().all(|it| is_current(input, group, &it.id));
-        let could_be_better = sound.iter().any(|it| !group.allows(state, it));
+        let could_be_better = sound.iter().any(|it| !group.suits(state, it));
         if is_complete {
             // One that keeps failing stays listed if it would be chosen again at once.
             let is_preferred =
@@ -111,7 +111,7 @@ pub(super) fn review(
         if (sound.len() < wanted || could_be_better)
             && failing <= wanted
             && let Some(node) = candidate(input, group, counts)
-            && (sound.len() < wanted || group.allows(state, node))
+            && (sound.len() < wanted || group.suits(state, node))
         {
             *counts.by_node.entry(node.id.clone()).or_default() += group.volumes.len();
             replicas.push(node);
@@ -204,7 +204,7 @@ fn candidate<'a>(input: PlanInput<'a>, group: &Group<'_>, counts: &Counts) -> Op
     let trusted = able.filter(|node| group.may_hold(state, node));
     trusted.min_by_key(|it| {
         (
-            !group.allows(state, it),
+            !group.suits(state, it),
             input.reaches.held_until(&it.id, input.now).is_some(),
             group.first().released.contains(&it.id),
             input.copy(&it.id, group.name()).is_none(),

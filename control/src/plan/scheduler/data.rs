@@ -256,7 +256,7 @@ pub(super) fn home(
         let stays = if is_sticky {
             tie == Tie::Own || !is_excluded
         } else {
-            !is_away && !is_excluded
+            !is_away && !is_excluded && group.requirement.allows_role(node)
         };
         if stays {
             return Some(index);

@@ -11,6 +11,9 @@ pub(crate) struct Requirement {
     /// Required count of each generic resource kind.
     pub(super) generic: BTreeMap<String, i64>,
     pub(super) eligibility: Eligibility,
+    /// The only workers that may get a task, if the service belongs on a manager for its socket.
+    /// No task that runs is evicted for that.
+    pub(super) workers: Option<BTreeSet<NodeId>>,
     /// Paths on the node.
     devices: Vec<String>,
     pub(super) host_ports: Vec<(u32, String)>,
@@ -27,6 +30,7 @@ pub(crate) enum FilterFailure {
     Disk,
     Resources,
     Constraints,
+    Socket,
     Platform,
     Device,
     HostPort,
@@ -62,6 +66,7 @@ impl Requirement {
             memory_bytes: reserved.map_or(0, |reserved| reserved.memory_bytes),
             generic,
             eligibility: Eligibility::from_placement(placement),
+            workers: None,
             devices: device_paths(revision),
             host_ports: host_ports
                 .map(|port| (port.published_port, port.protocol().to_owned()))
@@ -70,6 +75,11 @@ impl Requirement {
             spread: Spread::from_placement(placement),
             spec_bytes: crate::limits::estimated_size(revision),
         }
+    }
+
+    pub(super) fn allows_role(&self, node: &Node) -> bool {
+        let workers = self.workers.as_ref();
+        node.spec.role == NodeRole::Manager || workers.is_none_or(|it| it.contains(&node.id))
     }
 
     pub(super) fn has_devices(&self, node: &Node) -> bool {
@@ -106,6 +116,10 @@ impl FilterFailure {
             Self::Disk => format!("disk full or read-only {on}"),
             Self::Resources => format!("insufficient resources {on}"),
             Self::Constraints => format!("scheduling constraints not satisfied {on}"),
+            Self::Socket => format!(
+                "Docker's socket would show only one board {on}: choose a worker with a \
+                 constraint, or {WORKER_ACCESS_REMEDY}"
+            ),
             Self::Platform => format!("unsupported platform {on}"),
             Self::Device => format!("{} missing {on}", requirement.devices.join(" or ")),
             Self::HostPort => format!("host-mode port already in use {on}"),

@@ -157,6 +157,11 @@ fn candidates(
     });
     let state = pass.input.state;
     let sharers = data::sharers(pass, group.service);
+    for service in [&group.service].into_iter().chain(&sharers) {
+        keep_best(&mut fitting, |index| {
+            socket_users::suits(state, &service.spec, node(index))
+        });
+    }
     if volumes::has_replicated(state, group.service) {
         keep_best(&mut fitting, |index| {
             !pass.input.reaches.is_older_version(&node(index).id)
@@ -236,7 +241,16 @@ fn schedule_on_nodes(
                     loads.nodes[*index].node,
                 )
                 .is_ok()
-                && best.is_none_or(|best| stays(&ranking, loads, group, *index, best))
+                && best.is_none_or(|best| {
+                    let suits = |index: usize| {
+                        socket_users::suits(
+                            input.state,
+                            &group.service.spec,
+                            loads.nodes[index].node,
+                        )
+                    };
+                    (suits(*index) || !suits(best)) && stays(&ranking, loads, group, *index, best)
+                })
         });
         let Some(index) = previous.or(best) else {
             unplaced.push(waiting);

@@ -111,6 +111,8 @@ impl<'a> NodeLoad<'a> {
             Some(FilterFailure::Resources)
         } else if !requirement.eligibility.are_constraints_met_by(self.node) {
             Some(FilterFailure::Constraints)
+        } else if !requirement.allows_role(self.node) {
+            Some(FilterFailure::Socket)
         } else if !requirement.eligibility.supports_platform(self.node) {
             Some(FilterFailure::Platform)
         } else if !requirement.has_devices(self.node) {
@@ -350,7 +352,11 @@ impl<'a> NodeLoads<'a> {
         let entry = self.requirements.entry((service, it.revision));
         let requirement = entry.or_insert_with(|| {
             let revision = state.revision(&it.service, it.revision);
-            Rc::new(revision.map_or_else(Requirement::default, |it| Requirement::from_revision(it)))
+            Rc::new(revision.map_or_else(Requirement::default, |revision| {
+                let mut requirement = Requirement::from_revision(revision);
+                requirement.workers = socket_users::allowed_workers(state, revision);
+                requirement
+            }))
         });
         requirement.clone()
     }

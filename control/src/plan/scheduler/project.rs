@@ -176,6 +176,9 @@ pub(super) fn home(
             continue;
         };
         let node = loads.nodes[index].node;
+        if !socket_users::suits(input.state, &service.spec, node) {
+            continue;
+        }
         match group.failure_after_handover(input, loads, task, index) {
             None if loads.nodes[index].failure_penalty(group.index, group.revision) == 0
                 && host_paths::missing_on(pass, service, group.revision, node).is_ok()
@@ -237,6 +240,7 @@ pub(super) fn keep_roomiest(
                 requirement.may_run_on(node(index)) && requirement.has_devices(node(index)),
                 host_paths::missing_on(pass, other, other.revision, node(index)).is_ok(),
                 host_paths::affinity(pass, other, node(index)),
+                socket_users::suits(state, &other.spec, node(index)),
             )
         });
     }

@@ -4,6 +4,7 @@ mod cards;
 mod last_release;
 mod replicated;
 mod sites;
+mod workers;
 
 use super::limits::{small_manager, template_bomb};
 use super::self_upgrade::{agent_binary, assert_has, marked, program, release, runs, upgrade};

@@ -5,7 +5,7 @@ use super::findings::{Findings, Severity};
 use super::nodes::check_silence;
 use super::{backup, rollouts};
 use skep_client::Client;
-use skep_control::model::{WORKER_ACCESS_LABEL, WorkerAccess};
+use skep_control::model::WORKER_ACCESS_LABEL;
 use skep_types::node::Node;
 use skep_types::state::NodeRole;
 use skep_types::system::SwarmInfo;
@@ -17,7 +17,7 @@ pub(super) fn check(findings: &mut Findings, client: &Client, swarm: &SwarmInfo,
     check_manager_count(findings, nodes);
     backup::check(findings, client);
     rollouts::check_turns(findings, client);
-    check_worker_access(findings, swarm, nodes);
+    report_worker_access(findings, swarm);
 }
 
 fn check_manager_count(findings: &mut Findings, nodes: &[Node]) {
@@ -37,28 +37,15 @@ fn check_manager_count(findings: &mut Findings, nodes: &[Node]) {
 }
 
 /// Reports the worker access level. Only managers know this setting.
-fn check_worker_access(findings: &mut Findings, swarm: &SwarmInfo, nodes: &[Node]) {
-    if !swarm.control_available {
+fn report_worker_access(findings: &mut Findings, swarm: &SwarmInfo) {
+    let Some(cluster) = swarm.cluster.as_ref().filter(|_| swarm.control_available) else {
         return;
-    }
-    let cluster = swarm.cluster.as_ref();
-    let access = cluster.and_then(|cluster| cluster.spec.labels.get(WORKER_ACCESS_LABEL));
-    let access = access.map_or("", String::as_str);
-    if !access.is_empty() && access != WorkerAccess::Full.as_str() {
-        return findings.add(
-            Severity::Pass,
-            "access",
-            &format!("worker access is {access}"),
-        );
-    }
-    let has_workers = nodes.iter().any(|node| node.spec.role == NodeRole::Worker);
-    let severity = if has_workers {
-        Severity::Warning
-    } else {
-        Severity::Pass
     };
-    let text = "worker access is full: any worker, and anyone with the worker token, can run privileged containers on every board; `swarm update --worker-access read` or `none` prevents that";
-    findings.add(severity, "access", text);
+    let text = match cluster.spec.labels.get(WORKER_ACCESS_LABEL) {
+        Some(access) => format!("worker access is {access}"),
+        None => "worker access is full until the boards are upgraded".to_owned(),
+    };
+    findings.add(Severity::Pass, "access", &text);
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use skep_client::routes::containers::ListOptions;
 use skep_console::exit::{self, CliResult};
 use skep_console::text::printable;
 use skep_control::model::backup::SavedVolume;
-use skep_control::model::{NodeId, STACK_LABEL};
+use skep_control::model::{NodeId, STACK_LABEL, WORKER_ACCESS_LABEL, WorkerAccess};
 use skep_control::state::State;
 use skep_types::backup::{DataPlaces, KEPT_INFIX};
 use skep_types::node::Node;
@@ -53,9 +53,15 @@ pub(super) fn choose(
         !(saved.name.contains(KEPT_INFIX) && locations.iter().any(is_idle))
     });
     let info = client.info()?;
+    let cluster = info.swarm.cluster.as_ref();
+    let access = cluster.and_then(|cluster| cluster.spec.labels.get(WORKER_ACCESS_LABEL));
+    let restricts_workers = access.is_some_and(|access| access != WorkerAccess::Full.as_str());
     let swarm = Swarm {
         nodes: placement.nodes,
-        suits: &|saved, node| placement.suits(saved, node),
+        suits: &|saved, node| {
+            placement.suits(saved, node)
+                && !(restricts_workers && placement.needs_manager_instead(saved, node))
+        },
         locations: &locations,
         places,
         saved: volumes.values().cloned().collect(),

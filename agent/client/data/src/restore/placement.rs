@@ -3,7 +3,7 @@
 use super::destinations::Destination;
 use skep_control::model::backup::SavedVolume;
 use skep_control::model::{self, NodeRole, ServiceSpec};
-use skep_control::state::{State, may_run_on, uses_saved};
+use skep_control::state::{State, avoids_restricted_workers, may_run_on, uses_saved};
 use skep_types::node::Node;
 use skep_types::state;
 use std::collections::BTreeMap;
@@ -22,6 +22,15 @@ impl Placement<'_> {
         let node = self.with_data(node, saved);
         let mut users = self.specs.iter().filter(|spec| uses_saved(spec, saved));
         users.all(|spec| may_run_on(spec, &node))
+    }
+
+    /// Returns true if a service that uses `saved` would wait for ever with its data on this restricted
+    /// worker. On the node that the data comes from, it may run as before.
+    pub(super) fn needs_manager_instead(&self, saved: &SavedVolume, node: &Node) -> bool {
+        let mut users = self.specs.iter().filter(|spec| uses_saved(spec, saved));
+        node.spec.role != state::NodeRole::Manager
+            && node.id != saved.node
+            && users.any(avoids_restricted_workers)
     }
 
     /// Returns the services that may run on no node that gets their data, with such a node's name.

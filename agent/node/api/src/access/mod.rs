@@ -15,7 +15,7 @@ use crate::http::request::{Origin, RawRequest};
 use crate::http::response::Reply;
 use hyper::StatusCode;
 use skep_base::error::{Error, Result};
-use skep_control::model::NodeId;
+use skep_control::model::{NodeId, WORKER_ACCESS_REMEDY};
 use table::{ROWS, Row, Workers};
 
 pub(crate) const RESTRICTED_PREFIX: &str = "/skep/v1/restricted";
@@ -25,6 +25,28 @@ pub(crate) const RESTRICTED_HEADER: &str = "skep-restricted";
 /// Marks the requests of a connection from a manager, which may vouch for their callers.
 #[derive(Clone, Copy)]
 pub(crate) struct MayVouch;
+
+/// Marks the requests of a restricted worker on which a service keeps its view of the other nodes.
+#[derive(Clone, Copy)]
+pub(crate) struct KeepsView;
+
+/// The routes of that view, besides those of `--worker-access read`. Each hides the environment and
+/// the commands from a caller that is not trusted.
+const VIEW_ROUTES: [&str; 5] = [
+    "/skep/v1/task-containers",
+    "/skep/v1/task-containers/events",
+    "/skep/v1/places/{id}",
+    "/containers/{id}/json",
+    "/containers/{id}/stats",
+];
+
+fn is_part_of_view(method: &str, pattern: &str) -> bool {
+    let mut rows = ROWS.iter();
+    let row = rows.find(|row| row.method == method && row.pattern == pattern);
+    row.is_some_and(|row| {
+        matches!(row.workers, Workers::Read | Workers::ReadOrOwn) || VIEW_ROUTES.contains(&pattern)
+    })
+}
 
 /// Makes a request that a manager has passed on to this very node count as its client's own.
 pub(crate) fn accept_for_client(request: &mut RawRequest) -> Result<()> {
@@ -50,7 +72,14 @@ pub(crate) fn authorize(request: &mut RawRequest, pattern: &str) -> Result<()> {
     request.caller.write(&mut head.headers);
     let method = head.method.as_str();
     let path = head.uri.path();
-    check(method, path, pattern, request.origin, &request.caller)
+    // The request keeps its origin, so its handler still redacts the response.
+    let is_viewer = head.extensions.get::<KeepsView>().is_some();
+    let rights = if is_viewer && is_part_of_view(method, pattern) {
+        Origin::Peer
+    } else {
+        request.origin
+    };
+    check(method, path, pattern, rights, &request.caller)
         .map_err(|reason| Error::forbidden(format!("{method} {path} is refused {reason}")))?;
     if !request.caller.is_restricted() {
         return Ok(());
@@ -101,7 +130,8 @@ fn check(
         (Origin::LimitedPeer, _) => "--worker-access none, or --no-worker-requests",
     };
     Err(format!(
-        "for clients of workers ({setting}): send the request to a manager's own socket"
+        "for clients of workers ({setting}): use a manager or an access key, or \
+         {WORKER_ACCESS_REMEDY}"
     ))
 }
 

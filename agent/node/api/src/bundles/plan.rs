@@ -13,8 +13,8 @@ use skep_bundle::passphrase::{self, Secrets};
 use skep_bundle::stack_file::{BundledSecret, StackFile};
 use skep_bundle::{pin, specs};
 use skep_control::compose::{BundleSettings, Specs};
-use skep_control::model::STACK_LABEL;
 use skep_control::model::stack::{DeployOptions, ReleaseNumber, StackReport};
+use skep_control::model::{STACK_LABEL, WORKER_ACCESS_REMEDY};
 use skep_images::bundle::BundleHead;
 use skep_images::{Digest, Reference};
 use skep_types::bundle::{BundleOrigin, Cause, DeployEvent, DeployRequest, Failure};
@@ -112,7 +112,7 @@ impl<'a, B: Backend> Plan<'a, B> {
         let choose = |flag: &str, asked: Option<bool>, recorded: bool| match asked {
             Some(asked) if asked != recorded && self.deploy.is_restricted => Err(refusal(format!(
                 "a restricted worker deploys a bundle only as it was signed: give --{flag} to \
-                 \"bundle create\", or use a manager"
+                 \"bundle create\", use a manager, or {WORKER_ACCESS_REMEDY}"
             ))),
             asked => Ok(asked.unwrap_or(recorded)),
         };

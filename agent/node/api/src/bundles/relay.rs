@@ -46,8 +46,9 @@ pub(super) async fn required_keys<B: Peers + Stacks>(node: &B) -> Result<Vec<Pub
             .collect::<Vec<_>>()
     });
     Err(Error::forbidden(format!(
-        "this worker cannot deploy bundles, because {reason}: use a manager: {}",
-        managers.await.join(", ")
+        "this worker cannot deploy bundles, because {reason}: use a manager: {}, or {}",
+        managers.await.join(", "),
+        skep_control::model::WORKER_ACCESS_REMEDY
     )))
 }
 

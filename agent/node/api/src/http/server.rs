@@ -337,6 +337,9 @@ async fn accept_peers<B: Routing>(peers: PeerStreams, app: Arc<App<B>>, closed: 
         if peer.is_manager {
             extensions.insert(MayVouch);
         }
+        if peer.keeps_view {
+            extensions.insert(crate::access::KeepsView);
+        }
         extensions.insert(Caller::Node(peer.node.clone()));
         extensions.insert(peer.node);
         permit.mark(&mut extensions);

@@ -15,7 +15,7 @@ use skep_control::distribution::authorization::{
     Entitlement, Grant, Verdict, may_grant_base_layer,
 };
 use skep_control::engine::{Contact, View};
-use skep_control::model::{Millis, NodeId, WorkerAccess};
+use skep_control::model::{Millis, NodeId, WORKER_ACCESS_REMEDY, WorkerAccess};
 use skep_control::wire::{AnyStream, Peer};
 use skep_images::{Digest, Reference, named_in};
 use skep_transport::Stream;
@@ -260,7 +260,9 @@ impl ImageSharing {
         {
             Ok(Some(stream))
         } else {
-            Err(io::Error::other("the leader denies worker requests"))
+            Err(io::Error::other(format!(
+                "the leader denies worker requests: use a manager, or {WORKER_ACCESS_REMEDY}"
+            )))
         }
     }
 

@@ -9,7 +9,7 @@ use skep_base::error::{Error, Result};
 use skep_control::distribution::scheduler::designated_holder;
 use skep_control::engine::{Contact, View};
 use skep_control::gossip::Record;
-use skep_control::model::{NodeId, WorkerAccess};
+use skep_control::model::{NodeId, WORKER_ACCESS_REMEDY, WorkerAccess};
 use skep_control::wire::AnyStream;
 use skep_images::{Digest, Distribution, Reference, unpacked};
 use smol::channel::bounded;
@@ -85,12 +85,17 @@ impl ImageSharing {
         let responses = responses
             .iter()
             .filter_map(|(_, json)| serde_json::from_slice(json).ok());
-        pick_by_vote(responses.chain(own.as_ref().ok().cloned())).ok_or_else(|| {
+        let mut found: Vec<Distribution> = responses.chain(own.as_ref().ok().cloned()).collect();
+        // No worker's word counts against an image that a user has brought to a manager.
+        if is_manager && distrusts_workers && found.iter().all(|image| image.is_cached) {
+            found.extend(self.search_kept_images(&request).await);
+        }
+        pick_by_vote(found.into_iter()).ok_or_else(|| {
             let absent = own.err().map(|absent| absent.message).unwrap_or_default();
             let message = match is_manager {
                 true if distrusts_workers => {
                     format!(
-                        "{absent}: no manager has it, and workers are not queried while their access is restricted"
+                        "{absent}: no manager has it, and a load on a worker does not count: load it on a manager, or {WORKER_ACCESS_REMEDY}"
                     )
                 }
                 true if targets.is_empty() => absent,
@@ -100,6 +105,33 @@ impl ImageSharing {
             };
             Error::not_found(message)
         })
+    }
+
+    /// Asks the restricted workers that have images from the time when they were trusted, and returns
+    /// only such images.
+    pub(super) async fn search_kept_images(&self, request: &ImageRequest) -> Vec<Distribution> {
+        let workers = self.shared.engine.view(|view| {
+            let mut peers = live_peers(view);
+            peers.retain(|peer| view.state().has_kept_images(&peer.node));
+            peers
+        });
+        let workers = workers.await;
+        let responses = self.query_nodes::<Vec<u8>>(&workers, request, usize::MAX, LOOKUP_TIMEOUT);
+        let responses = responses.await;
+        let kept = self.shared.engine.view(move |view| {
+            let images = responses.into_iter().filter_map(|(worker, json)| {
+                let image: Distribution = serde_json::from_slice(&json).ok()?;
+                let digest = image.descriptor.digest;
+                // A node that has only the unpacked layers gossips another digest.
+                let mut prefixes = [digest.start(), unpacked(&digest).start()].into_iter();
+                let state = view.state();
+                let digest = digest.to_string();
+                let counts = prefixes.any(|it| state.counts_kept_image(&worker, &digest, it));
+                counts.then_some(image)
+            });
+            images.collect::<Vec<_>>()
+        });
+        kept.await
     }
 
     /// Returns whether any of `holders` reports that the image came from the registry in its name,

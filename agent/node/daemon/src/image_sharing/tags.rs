@@ -13,7 +13,7 @@ use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Result};
 use skep_base::threads::unblock;
 use skep_control::engine::Operation;
-use skep_control::model::{ImageTag, NodeId, NodeRole, WorkerAccess};
+use skep_control::model::{ImageTag, NodeId, NodeRole, WORKER_ACCESS_REMEDY, WorkerAccess};
 use skep_control::wire::Peer;
 use skep_images::{Digest, Distribution, Reference};
 use std::time::{Duration, Instant};
@@ -58,7 +58,7 @@ impl ImageSharing {
     /// Tells the swarm, if there is one, that a user has just given `image` the tag `name` here.
     ///
     /// # Errors
-    /// No leader recorded it.
+    /// No leader recorded it, or this node is a restricted worker.
     pub(crate) async fn announce_tag(&self, name: &str, image: &str) -> Result<()> {
         self.shared.new_images.add_permits(1);
         let _announcing = self.shared.tag_moves.read().await;
@@ -76,6 +76,18 @@ impl ImageSharing {
         let Some(tag) = canonical_tag(name) else {
             return Ok(());
         };
+        let is_restricted = self.shared.engine.view(|view| {
+            let role = view
+                .node_id()
+                .map(|own| view.effective_role(own, NodeRole::Manager));
+            role == Some(NodeRole::Worker)
+        });
+        if is_restricted.await {
+            return Err(Error::forbidden(format!(
+                "services will not get {name} from this worker: load it on a manager, or \
+                 {WORKER_ACCESS_REMEDY}"
+            )));
+        }
         let request = ImageRequest::Tag(tag.clone(), image);
         let started = Instant::now();
         while started.elapsed() < RECORD_TIMEOUT {
@@ -280,7 +292,8 @@ impl ImageSharing {
                 return Some(found);
             }
         }
-        None
+        let kept = self.search_kept_images(&request).await;
+        kept.into_iter().find(is_match)
     }
 
     /// Resolves a name to its latest load. If no node has that any more, returns another image of

@@ -12,7 +12,7 @@ use skep_base::error::{Error, Result};
 use skep_base::interfaces::is_self_assigned;
 use skep_base::provision::{BACKUP_FILE, SITE_FILE};
 use skep_control::engine::SwarmInit;
-use skep_control::model::{PRESET_TOKEN_LABEL, WORKER_ACCESS_LABEL, WorkerAccess};
+use skep_control::model::PRESET_TOKEN_LABEL;
 use skep_provision::flags::Flags;
 use skep_provision::keys::{CaPem, Keys};
 use skep_provision::settings::Settings;
@@ -193,13 +193,8 @@ impl Attempts<'_> {
         init.spec.ca_config.signing_ca_cert = ca.certificate.clone();
         init.spec.ca_config.signing_ca_key = ca.key.clone();
         init.spec.labels = settings.swarm_labels.clone();
-        init.spec.labels.extend([
-            (PRESET_TOKEN_LABEL.into(), token.text.clone()),
-            (
-                WORKER_ACCESS_LABEL.into(),
-                WorkerAccess::None.as_str().into(),
-            ),
-        ]);
+        let labels = &mut init.spec.labels;
+        labels.insert(PRESET_TOKEN_LABEL.into(), token.text.clone());
         let founded = self.commit(token, self.swarm.found(init)).await;
         founded.map_err(|e| e.context("failed to found the fleet's swarm"))
     }

@@ -20,7 +20,7 @@ pub(super) fn init(inv: &Invocation) -> CliResult {
         let options = opts::backup::swarm_restore(&inv.flags)?;
         let id = skep_data::restore::restore_swarm(&inv.client, &options, &body)?;
         exit::print_line(&format!(
-            "Swarm restored: current node ({id}) is now its only manager.\n\nThe workers return by themselves. Restricted ones, as in a fleet, wait up to two minutes\nbefore they accept a new manager. Remove the lost managers with '{} node rm'.",
+            "Swarm restored: current node ({id}) is now its only manager.\n\nThe workers return by themselves. They may wait up to two minutes\nbefore they accept a new manager. Remove the lost managers with '{} node rm'.",
             inv.program
         ))?;
         return unlock::print_command(&inv.program, &unlock::fetch_key(&inv.client)?);

@@ -19,7 +19,7 @@ const SPEC_FLAGS: &str = "\
 . max-snapshots uint Number of old Raft logs that each manager keeps, at most 9 (default 0)
 . snapshot-interval uint Number of log entries between Raft snapshots (default 10000)
 . task-history-limit int Number of finished tasks to keep per slot (default 5)
-. worker-access string Access to the swarm through a worker's API socket: full, read or none (default full)";
+. worker-access string Access to the swarm through a worker's API socket: full, read or none (default none)";
 const NODE_FLAGS: &str = "\
 # Node
 . advertise-addr string Address or interface to advertise to other nodes (ADDRESS[:PORT])

@@ -25,8 +25,7 @@ const GOSSIP_INTERVAL: Duration = Duration::from_secs(60);
 
 const NO_CONDITIONS: &str = "Trouble is not shown, because the board that -H names has a version of skep that does not judge it. Upgrade it with `skep swarm upgrade`.";
 const TOO_OLD: &str = "This board, or the one that -H names, has a version of skep that sends no findings or measurements. Upgrade it with `skep swarm upgrade`.";
-const FORBIDDEN: &str =
-    "A restricted worker may not ask other boards for their findings. Name a manager with -H.";
+const FORBIDDEN: &str = "A restricted worker may not ask other boards for their findings. Name a manager with -H, or run `skep swarm update --worker-access full` on one.";
 
 /// The time of each node's last poll.
 #[derive(Default)]

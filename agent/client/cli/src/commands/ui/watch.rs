@@ -36,8 +36,7 @@ const NO_SWARM: &str = "This board is not in a fleet. Create one with `skep swar
 const LOCKED: &str = "This manager is locked. Run `skep swarm unlock` and enter the unlock key.";
 const PENDING: &str = "This board is joining a fleet, and no manager has admitted it yet.";
 const NO_LEADER: &str = "The fleet has no leader that this board can reach. Containers keep running, but nothing can be changed until more than half of the managers are up. `skep doctor` says more.";
-const FORBIDDEN: &str =
-    "This board is a worker that may not read the fleet. Name a manager with -H.";
+const FORBIDDEN: &str = "This board is a worker that may not read the fleet. Name a manager with -H, or run `skep swarm update --worker-access full` on one.";
 
 pub(super) async fn run(hub: Arc<Hub>) {
     let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);

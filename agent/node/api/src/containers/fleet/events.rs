@@ -43,8 +43,11 @@ pub(in crate::containers) async fn serve<B: Containers + Events>(call: Call<B>) 
     });
     let line = |event| response::json_line(&event_body(event));
     let beginning: Vec<_> = running.into_iter().map(start_event).map(line).collect();
-    let live = live.filter(|event| {
-        event.kind == EventKind::Container && event.attributes.contains_key(TASK_LABEL)
+    let is_trusted = call.origin.is_trusted();
+    let live = live.filter(move |event| {
+        // The action of an exec quotes its command.
+        let may_see = is_trusted || !event.action.starts_with("exec_");
+        may_see && event.kind == EventKind::Container && event.attributes.contains_key(TASK_LABEL)
     });
     let lines = stream::iter(beginning)
         .chain(stream::once(b"\n".to_vec()))

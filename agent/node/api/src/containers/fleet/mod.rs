@@ -1,7 +1,8 @@
 //! The *fleet view*: a project's container that mounts the socket sees the tasks' containers on all
 //! nodes, as it would see all of them on Compose's one machine. Other clients see this node's.
 //!
-//! Invariant: this node asks the others with its own rights, so a restricted worker learns nothing.
+//! Invariant: this node asks the others with its own rights, so a restricted worker learns nothing,
+//! unless the leader has let it keep its view.
 
 pub(crate) mod events;
 

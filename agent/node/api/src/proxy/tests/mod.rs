@@ -200,6 +200,7 @@ fn peers_may_use_only_the_swarm_routes_that_their_access_allows() {
                 node: "n1".into(),
                 stream: Box::new(other),
                 is_manager: false,
+                keeps_view: false,
                 access: if is_limited {
                     WorkerAccess::None
                 } else {

@@ -185,6 +185,7 @@ impl Peers for Stub {
                     stream: Box::new(remote),
                     is_manager: true,
                     access: WorkerAccess::Full,
+                    keeps_view: false,
                 };
                 assert!(listener.send(stream).await.is_ok());
             }

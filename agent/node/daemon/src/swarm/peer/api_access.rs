@@ -36,12 +36,15 @@ pub(super) async fn admit(
             NodeRole::Manager => WorkerAccess::Full,
             NodeRole::Worker => worker_access(view, no_worker_requests),
         };
-        (role, access)
+        let keeps_view =
+            access != WorkerAccess::Full && !no_worker_requests && view.keeps_view(&peer.node);
+        (role, access, keeps_view)
     };
-    let (role, access) = engine.view(role_and_access.clone()).await;
+    let (role, access, keeps_view) = engine.view(role_and_access.clone()).await;
     let has_shrunk = move |view: View<'_>| {
-        let (_, current) = role_and_access(view);
-        (current < access).then_some(())
+        let (_, current, still_keeps_view) = role_and_access(view);
+        let has_lost_view = keeps_view && !still_keeps_view && current != WorkerAccess::Full;
+        (current < access || has_lost_view).then_some(())
     };
     let engine = engine.clone();
     let stream = Arc::new(Mutex::new(Some(stream)));
@@ -69,6 +72,7 @@ pub(super) async fn admit(
             revocation: Some(revocation),
         }),
         access,
+        keeps_view,
         is_manager: role == NodeRole::Manager,
     }
 }
