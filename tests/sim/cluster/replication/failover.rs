@@ -44,7 +44,7 @@ fn a_move_loses_nothing_whatever_fails_meanwhile() {
 
 #[test]
 fn a_users_failed_move_does_not_delay_a_drain() {
-    run_seeds("a_users_failed_move", 1, |seed| {
+    run_seeds("a_users_failed_move", 2, |seed| {
         let mut site = Site::new(seed, false);
         let from = site.primary();
         let leader = site.leader();
@@ -182,7 +182,7 @@ fn a_failover_is_open_until_it_is_dismissed_or_its_board_returns_and_a_move_is_n
 
 #[test]
 fn a_read_only_primary_is_replaced_only_as_the_options_allow() {
-    run_seeds("a_read_only_primary", 1, |seed| {
+    run_seeds("a_read_only_primary", 2, |seed| {
         for (is_auto, lag_ms, is_replaced) in [
             (true, 0, true),
             (true, MAX_LOSS_MS + 1_000, false),
@@ -210,7 +210,7 @@ fn a_read_only_primary_is_replaced_only_as_the_options_allow() {
 
 #[test]
 fn a_released_copy_is_deleted_although_another_epoch_begins_first() {
-    run_seeds("a_released_copy_is_deleted", 1, |seed| {
+    run_seeds("a_released_copy_is_deleted", 2, |seed| {
         let mut site = Site::new(seed * 2, false);
         let old = site.primary();
         let replica = site.replicas()[0];
