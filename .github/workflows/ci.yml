@@ -1,5 +1,5 @@
-# `tests/run full` for each push and pull request, each slow part every night, and any parts
-# on demand. The release workflow calls it for all parts.
+# `tests/run full` for each push and pull request, each part of `release` every night, and any
+# parts on demand. The release workflow calls it for both sets.
 name: CI
 
 on:
@@ -11,13 +11,13 @@ on:
   workflow_dispatch:
     inputs:
       parts:
-        description: Parts of tests/run, such as "all" or "fuzz guest"
-        default: all
+        description: Parts of tests/run, such as "full release" or "fuzz guest"
+        default: release
         required: true
   workflow_call:
     inputs:
       tag:
-        description: The tag for which cross/release records each part that passes
+        description: The tag that is released, for which the record of each job is kept
         type: string
         required: true
 
@@ -46,10 +46,11 @@ jobs:
           CHOSEN: ${{ inputs.parts }}
           TAG: ${{ inputs.tag }}
         run: |
+          release=$(tests/run --verdicts release | cut -d' ' -f1 | jq --raw-input . | jq --slurp --compact-output .)
           if [ -n "$TAG" ]; then
-            parts=$(tests/run --slow-parts | jq --raw-input . | jq --slurp --compact-output '["full"] + .')
+            parts=$(jq --compact-output '["full"] + .' <<<"$release")
           elif [ "$GITHUB_EVENT_NAME" = schedule ]; then
-            parts=$(tests/run --slow-parts | jq --raw-input . | jq --slurp --compact-output .)
+            parts=$release
           else
             parts=$(jq --null-input --compact-output '[env.CHOSEN // ""]')
           fi
@@ -84,7 +85,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # The upgrade tests build released commits.
+          # The upgrade tests build the released commit.
           fetch-depth: 0
           persist-credentials: false
 
@@ -103,30 +104,25 @@ jobs:
           path: |
             /var/cache/skep
             /usr/local/cargo/registry
-          key: rust-${{ steps.prepare.outputs.rust }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'cross/build', 'tests/run') }}
+          key: rust-${{ steps.prepare.outputs.rust }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'cross/build', 'tests/runner/*', 'tests/compat/released/commits.txt') }}
           restore-keys: rust-${{ steps.prepare.outputs.rust }}-
 
       - name: Run the tests
         shell: bash
         env:
           PARTS: ${{ matrix.parts }}
-          TAG: ${{ inputs.tag }}
         run: |
           # The cache may hold those of an earlier run.
           rm -rf /var/cache/skep/target/tests-run/failures
           read -ra parts <<<"$PARTS"
-          if [ -n "$TAG" ]; then
-            cross/release test "$TAG" "${parts[@]}"
-          else
-            .ci/run "${parts[@]}"
-          fi
+          .ci/run "${parts[@]}"
 
-      - name: Keep the record that the part has passed
+      - name: Keep the record of the verdicts
         uses: actions/upload-artifact@v6
         if: ${{ inputs.tag }}
         with:
-          name: passed-${{ matrix.parts }}
-          path: target/dist/release/passed
+          name: record-${{ matrix.parts }}
+          path: target/record
           if-no-files-found: error
 
       - name: Keep the logs of failed and flaky tests
@@ -137,8 +133,8 @@ jobs:
           path: /var/cache/skep/target/tests-run/failures
           if-no-files-found: ignore
 
-      # Only `full` fills the cache, also when it fails: a slow part builds too little of what
-      # the others need.
+      # Only `full` fills the cache, also when it fails: a part of `release` builds too little of
+      # what the others need.
       - uses: actions/cache/save@v5
         if: ${{ !cancelled() && matrix.parts == '' && steps.cache.outcome == 'success' && steps.cache.outputs.cache-hit != 'true' }}
         with:

@@ -1,5 +1,5 @@
 # For a tag, runs all tests, builds the six targets and attaches their packages to the tag's release.
-# Every step is cross/release, which also runs on any Debian machine.
+# Every step is .ci/run or cross/release, which also run on any Debian machine.
 name: Release
 
 on:
@@ -89,9 +89,9 @@ jobs:
 
       - uses: actions/download-artifact@v7
         with:
-          pattern: passed-*
+          pattern: record-*
           merge-multiple: true
-          path: target/dist/release/passed
+          path: target/record
 
       - name: Publish
         env:

@@ -38,6 +38,14 @@ finish_job() {
     return "$status"
 }
 
+# Counts a job as a check.
+judge_job() {
+    local status=0 began=$SECONDS
+    say "$1"
+    finish_job "$1" || status=$?
+    note "$1" "$status" "$((SECONDS - began))"
+}
+
 stop_jobs() {
     local pid
     [ ${#job_pids[@]} -gt 0 ] || return 0

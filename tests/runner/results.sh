@@ -1,8 +1,12 @@
 # shellcheck shell=bash
-# The record of a run of tests/run, which sources this file.
+# The results of one run of tests/run, which sources this file.
 #
 # $logs/results has a line for each check and each test: its verdict, its seconds and its name.
-: "${logs:?}" "${part_seconds_max:?}"
+# The verdict `kept` is a pass of an earlier run, which this one continues.
+: "${logs:?}"
+
+# A hung check must not eat the whole run. The longest is an optimised build. Seconds.
+check_seconds_max=2700
 
 say() { printf '\n== %s\n' "$*"; }
 
@@ -22,13 +26,31 @@ skip() {
     echo "skipped 0 $1" >>"$logs/results"
 }
 
-# check NAME COMMAND...: runs a command as one check.
+# check NAME COMMAND...: runs a command as one check, unless the record has its pass.
 check() {
     local name=$1 status=0 began=$SECONDS
     shift
+    if grep -qxF -e "$name" <(recorded_passes checks); then
+        echo "kept 0 $name" >>"$logs/results"
+        return
+    fi
     say "$name"
-    timeout --kill-after=10 "$part_seconds_max" "$@" || status=$?
+    timeout --kill-after=10 "$check_seconds_max" "$@" || status=$?
+    [ "$status" -ne 0 ] || record_passes checks "$name"
     note "$name" "$status" "$((SECONDS - began))"
+}
+
+# ready NAME STEP...: a part whose preparation fails has failed, and the others still run.
+ready() {
+    local name=$1 step
+    shift
+    for step in "$@"; do
+        # shellcheck disable=SC2086 # a step is a command with its words
+        if ! $step; then
+            note "$name: what it needs ($step)" 1
+            return 1
+        fi
+    done
 }
 
 # Prints how many results have a verdict that matches a regular expression.
@@ -42,6 +64,7 @@ summarise() {
     if grep -qE '^(flaky|failed) .*::' "$logs/results"; then
         echo "the output of these tests, and their agents' logs, are in $logs/failures"
     fi
+    [ "$(count_of kept)" -eq 0 ] || echo "$(count_of kept) more had passed for this source, and did not run again"
     echo "$(count_of 'passed|flaky') passed, $(count_of failed) failed, $(count_of skipped) skipped"
     [ "$(count_of failed)" -eq 0 ]
 }

@@ -4,6 +4,7 @@
 //! Rust. `tests/setup/bare` covers a complete build on Debian.
 
 mod memory;
+mod record;
 mod sudo;
 mod verdict;
 

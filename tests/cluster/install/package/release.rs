@@ -34,14 +34,6 @@ fn sh(dir: &Fleet, script: &str) -> CmdOutput {
     run_with_timeout(TIMEOUT, shell.current_dir(dir.path("")))
 }
 
-/// The checkout is at the commit that the file `head` names, with the changes in the file `changes`.
-const GIT: &str = "case $3 in status) cat changes ;; rev-parse) cat head ;; *) exit 1 ;; esac";
-
-fn write_git(dir: &Fleet) {
-    sh(dir, "mkdir -p stubs; echo first >head; touch changes").ok();
-    write_script(&dir.path("stubs/git"), GIT);
-}
-
 fn write_stand_ins(dir: &Fleet) {
     sh(dir, "mkdir stubs built").ok();
     for arch in ["arm", "aarch64", "x86_64"] {
@@ -75,7 +67,6 @@ fn six_binaries_and_their_symbols_become_downloads_with_one_list_of_sums() {
     let dir = Fleet::prepare();
     write_stand_ins(&dir);
     let pack = "$0 pack --binaries built $TAG";
-    sh(&dir, "$0 publish $TAG").fails_with("lacks a download");
     let hide = format!("cp -r built all; rm built/skep-macos-x86_64; {pack}");
     sh(&dir, &hide).fails_with("skep-macos-x86_64 is missing");
     let mix_up = format!("cp all/* built; cp all/skep-armv7 built/skep-aarch64; {pack}");
@@ -105,25 +96,23 @@ fn six_binaries_and_their_symbols_become_downloads_with_one_list_of_sums() {
         sh(&dir, &format!("{extract} | cmp - built/skep-{binary}")).ok();
     }
 
-    write_git(&dir);
-    sh(&dir, "$0 publish $TAG").fails_with("at commit first: full long races");
-    let pass = "mkdir dist/passed
-        for part in full $(${0%/*}/../tests/run --slow-parts); do cp head dist/passed/$part; done";
-    sh(&dir, pass).ok();
-    let stale = "echo earlier >dist/passed/guest; $0 publish $TAG";
-    sh(&dir, stale).fails_with("at commit first: guest. Run");
-    assert!(!dir.path("calls").exists());
-    sh(&dir, "cp head dist/passed/guest").ok();
-
+    // tests/setup has what the record must hold. Here every part has passed, and nothing is uncommitted.
+    sh(
+        &dir,
+        "mkdir cross tests; cp $0 cross; cp ${0%/*}/../Cargo.toml .",
+    )
+    .ok();
+    write_script(&dir.path("tests/run"), "echo gate passed");
+    write_script(&dir.path("stubs/git"), ":");
     let files = packed.lines().join(" ");
     for (prepare, verb) in [(":", "create"), ("touch released", "upload")] {
-        let publish = format!("{prepare}; $0 publish $TAG; tail -1 calls");
+        let publish = format!("{prepare}; cross/release publish $TAG; tail -1 calls");
         let call = sh(&dir, &publish);
         let start = format!("release {verb} v{VERSION} ");
         assert!(call.ok().starts_with(&start), "{call}");
         assert!(call.ok().ends_with(&files), "{call}");
     }
-    let damage = "rm calls; echo | tee -a dist/*arm64.deb; $0 publish $TAG";
+    let damage = "rm calls; echo | tee -a dist/*arm64.deb; cross/release publish $TAG";
     sh(&dir, damage).fails_with("does not match");
     assert!(!dir.path("calls").exists());
 }
@@ -138,7 +127,7 @@ fn the_tag_must_name_the_version_and_the_workflow_builds_every_target() {
         let command = format!("CARGO_TARGET_DIR=target cross/release {arguments}");
         sh(&dir, &command)
     };
-    for step in ["test", "build", "pack", "publish"] {
+    for step in ["build", "pack", "publish"] {
         for tag in ["", "v0.2.0", VERSION, "$TAG-rc1"] {
             release(&format!("{step} {tag}")).fails_with("Cargo.toml has version");
         }
@@ -154,26 +143,4 @@ fn the_tag_must_name_the_version_and_the_workflow_builds_every_target() {
 
     let workflow = fs::read_to_string(root().join(".github/workflows/release.yml")).unwrap();
     assert!(workflow.contains(&format!("target: [{}]", TARGETS.replace(' ', ", "))));
-}
-
-#[test]
-fn a_part_is_recorded_only_for_the_commit_at_which_it_passed() {
-    let dir = Fleet::prepare();
-    let copy = "mkdir cross tests .ci; cp $0 cross; cp ${0%/*}/../Cargo.toml .";
-    sh(&dir, copy).ok();
-    write_git(&dir);
-    write_script(&dir.path("tests/run"), "echo long; echo guest");
-    write_script(
-        &dir.path(".ci/run"),
-        "echo $1 $SKEP_BIN; [ $1 != \"$BROKEN\" ]",
-    );
-    let test = |before: &str| sh(&dir, &format!("{before} cross/release test $TAG"));
-
-    let first = test("BROKEN=long SKEP_BIN=other");
-    first.fails_with("these parts failed: long");
-    assert_eq!(first.out.trim(), "full\nlong\nguest");
-    assert_eq!(test("").ok(), "long");
-    assert_eq!(test("echo second >head;").ok(), "full\nlong\nguest");
-    sh(&dir, "cross/release test $TAG gate").fails_with("unknown part 'gate'");
-    test("echo M file >changes;").fails_with("differs from its commit");
 }
