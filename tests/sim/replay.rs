@@ -126,7 +126,7 @@ fn a_fresh_seed_that_fails_joins_the_fixed_set() {
     fs::write(&file, "# comment\n7 even\n101 other\n").unwrap();
     for _ in 0..2 {
         let mut failed = run(vec![1, 2], 100..103, &file, "even", |seed| {
-            assert_eq!(seed % 2, 0)
+            assert_eq!(seed % 2, 0);
         });
         failed.sort_unstable();
         assert_eq!(failed, [1, 101]);
