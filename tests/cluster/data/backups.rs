@@ -233,22 +233,31 @@ fn an_old_backup_undoes_an_adoption_and_a_rename_and_the_next_deploy_keeps_its_s
 }
 
 #[test]
-fn a_stack_returns_beside_one_that_has_its_subnet_and_also_if_it_was_down() {
-    let mut shop = Shop::open(1, Place::AnonymousVolume, false);
-    shop.skep(BACKUP).ok();
+fn a_stack_returns_beside_one_that_has_its_subnet_and_is_named_if_it_was_down() {
+    let mut shop = Shop::prepare(Place::AnonymousVolume, false);
+    shop.project.mounts = ", 'notes:/notes'".into();
+    shop.override_with("volumes: {notes: {}}");
+    shop.start(1);
+    shop.in_till("echo note >/notes/one");
+    let saved = shop.skep(BACKUP);
+    saved.ok();
+    assert!(!text(&saved).contains("is not deployed"), "{saved}");
     shop.skep("compose down").ok();
-    shop.skep(&BACKUP.replace("site.backup", "down.backup"))
-        .ok();
-    for file in ["site.backup", "down.backup"] {
+    let saved = shop.skep(&BACKUP.replace("site.backup", "down.backup"));
+    saved.ok();
+    assert!(saved.err.contains("shop is not deployed"), "{saved}");
+    for arguments in ["site.backup shop", "down.backup shop", "down.backup"] {
         shop.boards.clear();
         shop.add_board();
-        let image = skep_tests::sample("busybox");
-        shop.skep(&format!("load -q -i {}", image.display())).ok();
+        shop.boards[0].load("busybox");
         shop.skep("network create -d overlay other").ok();
-        shop.skep(&format!("backup restore {KEY} ../{file} shop"))
-            .ok();
+        let restored = shop.skep(&format!("backup restore {KEY} ../{arguments}"));
+        restored.ok();
+        let is_named = restored.err.contains("shop was not deployed");
+        assert_eq!(is_named, arguments.starts_with("down"), "{restored}");
         shop.deploy().ok();
         shop.assert_every_sale();
+        assert_eq!(shop.in_till("cat /notes/one"), "note\n");
     }
 }
 
@@ -268,21 +277,6 @@ fn a_path_of_a_disk_is_not_restored_onto_the_card() {
 }
 
 #[test]
-fn an_extracted_backup_that_lacks_a_file_is_refused() {
-    let shop = Shop::open(1, Place::NamedVolume, false);
-    shop.skep(BACKUP).ok();
-    shop.skep(&format!("backup extract {KEY} -o ../files ../site.backup"))
-        .ok();
-    shop.skep(&format!("backup verify {KEY} ../files")).ok();
-    fs::remove_file(shop.laptop.path("files/volumes/shop_data/sales")).unwrap();
-    for verb in ["verify", "restore --force"] {
-        shop.skep(&format!("backup {verb} {KEY} ../files"))
-            .fails_with("has 0 files");
-    }
-    shop.assert_every_sale();
-}
-
-#[test]
 fn a_rollback_with_data_does_not_take_a_restores_data_for_the_earlier_releases() {
     let mut shop = Shop::open(1, Place::NamedVolume, true);
     shop.skep(BACKUP).ok();
@@ -296,44 +290,29 @@ fn a_rollback_with_data_does_not_take_a_restores_data_for_the_earlier_releases()
         .fails_with("came from a backup");
 }
 
+/// The first two leave the shop as it is, so all three share a board and its backup.
 #[test]
-fn the_volume_that_a_restore_names_has_the_replaced_files() {
+fn one_backup_is_extracted_restored_elsewhere_and_restored_in_place() {
     let mut shop = Shop::open(1, Place::NamedVolume, false);
-    let forced = format!("{RESTORE} --force");
     shop.skep(BACKUP).ok();
-    shop.skep(&forced).ok();
-    shop.skep(BACKUP).ok();
-    shop.skep("volume rm shop_data.before-restore-1").ok();
-    shop.sell(2);
-    let restored = text(&shop.skep(&forced));
-    let kept = "shop_data had are kept as volume shop_data.before-restore-2.";
-    assert!(restored.contains(kept), "{restored}");
-    let sales = shop.skep("run --rm -v shop_data.before-restore-2:/kept busybox cat /kept/sales");
-    assert_eq!(sales.ok().lines().count(), 5);
+    an_extracted_backup_that_lacks_a_file_is_refused(&shop);
+    a_restore_founds_a_swarm_on_a_board_that_is_in_none(&shop);
+    the_volume_that_a_restore_names_has_the_replaced_files(&mut shop);
 }
 
-#[test]
-fn a_backup_and_its_restore_name_a_stack_that_was_down() {
-    let mut shop = Shop::open(1, Place::NamedVolume, false);
-    assert!(!text(&shop.skep(BACKUP)).contains("is not deployed"));
-    shop.skep("compose down").ok();
-    let saved = shop.skep(BACKUP);
-    saved.ok();
-    assert!(saved.err.contains("shop is not deployed"), "{saved}");
-    shop.boards.clear();
-    shop.add_board();
-    let restored = shop.skep(RESTORE);
-    restored.ok();
-    assert!(restored.err.contains("shop was not deployed"), "{restored}");
-    shop.boards[0].load("busybox");
-    shop.deploy().ok();
+fn an_extracted_backup_that_lacks_a_file_is_refused(shop: &Shop) {
+    shop.skep(&format!("backup extract {KEY} -o ../files ../site.backup"))
+        .ok();
+    shop.skep(&format!("backup verify {KEY} ../files")).ok();
+    fs::remove_file(shop.laptop.path("files/volumes/shop_data/sales")).unwrap();
+    for verb in ["verify", "restore --force"] {
+        shop.skep(&format!("backup {verb} {KEY} ../files"))
+            .fails_with("has 0 files");
+    }
     shop.assert_every_sale();
 }
 
-#[test]
-fn a_restore_founds_a_swarm_on_a_board_that_is_in_none() {
-    let shop = Shop::open(1, Place::NamedVolume, false);
-    shop.skep(BACKUP).ok();
+fn a_restore_founds_a_swarm_on_a_board_that_is_in_none(shop: &Shop) {
     let mut board = Node::prepare(&Arc::new(Lan::new()), "new");
     board.boot();
     let file = shop.laptop.path("site.backup").display().to_string();
@@ -347,6 +326,19 @@ fn a_restore_founds_a_swarm_on_a_board_that_is_in_none() {
     restore(&file).ok();
     let sales = board.skep(&["exec", "shop_till", "cat", "/data/sales"]);
     assert_eq!(sales.lines(), ["1", "2", "3"], "{sales}");
+}
+
+fn the_volume_that_a_restore_names_has_the_replaced_files(shop: &mut Shop) {
+    let forced = format!("{RESTORE} --force");
+    shop.skep(&forced).ok();
+    shop.skep(BACKUP).ok();
+    shop.skep("volume rm shop_data.before-restore-1").ok();
+    shop.sell(2);
+    let restored = text(&shop.skep(&forced));
+    let kept = "shop_data had are kept as volume shop_data.before-restore-2.";
+    assert!(restored.contains(kept), "{restored}");
+    let sales = shop.skep("run --rm -v shop_data.before-restore-2:/kept busybox cat /kept/sales");
+    assert_eq!(sales.ok().lines().count(), 5);
 }
 
 #[test]

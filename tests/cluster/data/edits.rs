@@ -3,8 +3,20 @@
 use super::*;
 
 #[test]
-fn an_adoption_without_room_leaves_the_till_on_its_directory() {
+fn a_mistyped_path_and_an_adoption_without_room_leave_the_till_on_its_directory() {
     let mut shop = Shop::open(1, Place::BoundPath, false);
+    shop.project.directory = "date".into();
+    let deploy = Background::start(&mut shop.shell(&format!("exec skep {}", shop.edit())));
+    shop.wait_for_text(
+        "service ps --no-trunc shop_till",
+        "has its data in /srv/shop/data",
+    );
+    drop(deploy);
+    assert!(!shop.on_card(0, "srv/shop/date").exists());
+    shop.project.directory = "data".into();
+    shop.deploy().ok();
+    shop.assert_every_sale();
+
     shop.in_till("dd if=/dev/urandom of=/data/photos bs=1M count=50; sync /data/photos");
     shop.leave_room(0, 40);
     shop.project.place = Place::ProjectDirectory;
@@ -72,24 +84,6 @@ fn a_renamed_service_gets_its_anonymous_volume_by_the_printed_command() {
 }
 
 #[test]
-fn an_import_by_the_name_in_the_compose_file_names_the_projects_volume() {
-    let shop = Shop::open(1, Place::NamedVolume, false);
-    let import = |name: &str| {
-        let imported = shop.run(&format!(
-            "tar -c compose.yaml | skep volume import {name} -"
-        ));
-        imported.ok();
-        imported.err
-    };
-    let warned = import(&shop.project.directory);
-    assert!(
-        warned.contains(&format!("import into {}", shop.volume())),
-        "{warned}"
-    );
-    assert!(!import("other").contains("WARNING"));
-}
-
-#[test]
 fn a_corrected_target_gets_the_data_by_the_printed_steps() {
     let mut shop = Shop::prepare(Place::AnonymousVolume, false);
     shop.override_with("{services: {till: {volumes: ['sales:/dta']}}, volumes: {sales: {}}}");
@@ -110,6 +104,7 @@ fn a_corrected_target_gets_the_data_by_the_printed_steps() {
 #[test]
 fn a_renamed_directory_gets_its_files_by_the_printed_command() {
     let mut shop = Shop::open(1, Place::ProjectDirectory, false);
+    a_read_only_release_does_not_hide_the_data_from_a_later_rename(&mut shop);
     shop.project.directory = "db".into();
     let refusal = shop.deploy().fails().to_owned();
     shop.skep("compose stop").ok();
@@ -118,55 +113,6 @@ fn a_renamed_directory_gets_its_files_by_the_printed_command() {
     deployed.ok();
     assert!(!text(&deployed).contains("leaves its data"), "{deployed}");
     shop.assert_every_sale();
-}
-
-#[test]
-fn an_option_that_an_existing_volume_lacks_is_refused() {
-    let mut shop = Shop::prepare(Place::NamedVolume, false);
-    shop.add_board();
-    let create = "volume create --driver replicated films -o max-pause";
-    shop.skep(&format!("{create}=5s")).ok();
-    shop.retry("volume ps films");
-    shop.skep(&format!("{create}=20s")).fails_with("max-pause");
-    shop.skep(&format!("{create}=5s")).ok();
-}
-
-#[test]
-fn a_dropped_services_volume_does_not_hold_up_the_others_after_down() {
-    let shop = Shop::open(1, Place::NamedVolume, false);
-    let more = shop.laptop.path("shop/compose.override.yaml");
-    let idle = "image: busybox, command: [sleep, 1d], stop_signal: KILL";
-    let web = format!("web: {{{idle}}}");
-    fs::write(
-        &more,
-        format!("services: {{{web}, cache: {{{idle}, volumes: [/cache]}}}}"),
-    )
-    .unwrap();
-    shop.deploy().ok();
-    shop.skep("compose down").ok();
-    fs::write(&more, format!("services: {{{web}}}")).unwrap();
-    let deployed = shop.deploy();
-    deployed.ok();
-    assert!(
-        deployed
-            .err
-            .contains("no service gets the data of shop_cache"),
-        "{deployed}"
-    );
-}
-
-#[test]
-fn a_one_off_does_not_take_the_till_past_the_refusal_of_a_renamed_volume() {
-    let mut shop = Shop::open(1, Place::NamedVolume, false);
-    shop.skep("compose run --rm -T till true").ok();
-    shop.project.directory = "sales".into();
-    shop.edit();
-    for _ in 0..2 {
-        shop.skep("compose run --rm -T till true")
-            .fails_with("volume import");
-        shop.deploy().fails_with("volume import");
-        shop.skep("compose down").ok();
-    }
 }
 
 #[test]
@@ -238,35 +184,6 @@ fn a_migration_that_fails_after_down_names_the_way_back() {
     });
     shop.release(Migration::Crashing)
         .fails_with("skep compose rollback -p shop POINT");
-}
-
-#[test]
-fn a_prune_keeps_the_volume_of_a_stopped_service() {
-    for place in [Place::NamedVolume, Place::AnonymousVolume] {
-        let shop = Shop::open(1, place, false);
-        shop.skep("compose stop").ok();
-        shop.wait_for_text("status", "0/0, 1 stopped");
-        shop.skep("system prune -af --volumes").ok();
-        shop.skep("volume prune -af").ok();
-        shop.deploy().ok();
-        shop.assert_every_sale();
-    }
-}
-
-#[test]
-fn a_read_only_release_does_not_hide_the_data_from_a_later_rename() {
-    for place in [Place::NamedVolume, Place::ProjectDirectory] {
-        let mut shop = Shop::open(1, place, false);
-        let file = shop.laptop.path("shop/compose.yaml");
-        let writable = fs::read_to_string(&file).unwrap();
-        fs::write(&file, writable.replace(":/data'", ":/data:ro'")).unwrap();
-        shop.skep("compose up --wait").ok();
-        let directory = std::mem::replace(&mut shop.project.directory, "renamed".into());
-        shop.deploy().fails_with("has its data in");
-        shop.project.directory = directory;
-        shop.deploy().ok();
-        shop.assert_every_sale();
-    }
 }
 
 #[test]
@@ -364,22 +281,6 @@ fn a_rename_is_refused_while_no_task_of_the_till_has_a_board() {
 }
 
 #[test]
-fn a_mistyped_directory_is_not_created_in_place_of_the_one_with_the_sales() {
-    let mut shop = Shop::open(1, Place::BoundPath, false);
-    shop.project.directory = "date".into();
-    let deploy = Background::start(&mut shop.shell(&format!("exec skep {}", shop.edit())));
-    shop.wait_for_text(
-        "service ps --no-trunc shop_till",
-        "has its data in /srv/shop/data",
-    );
-    drop(deploy);
-    assert!(!shop.on_card(0, "srv/shop/date").exists());
-    shop.project.directory = "data".into();
-    shop.deploy().ok();
-    shop.assert_every_sale();
-}
-
-#[test]
 fn a_stop_and_a_start_make_no_revision_that_a_rollback_would_take() {
     let mut shop = Shop::open(1, Place::NamedVolume, false);
     shop.override_with(
@@ -418,10 +319,110 @@ fn a_one_off_names_the_service_that_gets_its_changed_files() {
 }
 
 #[test]
-fn a_project_under_another_name_is_warned_of_its_former_volume() {
-    let shop = Shop::open(1, Place::NamedVolume, false);
-    shop.skep("compose down").ok();
+fn a_prune_keeps_the_volumes_of_a_stopped_service() {
+    let mut shop = Shop::prepare(Place::AnonymousVolume, false);
+    shop.project.mounts = ", 'notes:/notes'".into();
+    shop.override_with("volumes: {notes: {}}");
+    shop.start(1);
+    shop.in_till("echo note >/notes/one");
+    shop.skep("compose stop").ok();
+    shop.wait_for_text("status", "0/0, 1 stopped");
+    shop.skep("system prune -af --volumes").ok();
+    shop.skep("volume prune -af").ok();
+    shop.deploy().ok();
+    shop.assert_every_sale();
+    assert_eq!(shop.in_till("cat /notes/one"), "note\n");
+}
+
+/// None of these changes the sales, so they share a board.
+#[test]
+fn edits_around_a_named_volume_are_refused_or_get_a_warning() {
+    let mut shop = Shop::open(1, Place::NamedVolume, false);
+    an_import_by_the_name_in_the_compose_file_names_the_projects_volume(&shop);
+    an_option_that_an_existing_volume_lacks_is_refused(&shop);
+    a_read_only_release_does_not_hide_the_data_from_a_later_rename(&mut shop);
+    a_one_off_does_not_take_the_till_past_the_refusal_of_a_renamed_volume(&mut shop);
+    a_project_under_another_name_is_warned_of_its_former_volume(&shop);
+    a_dropped_services_volume_does_not_hold_up_the_others_after_down(&shop);
+}
+
+fn an_import_by_the_name_in_the_compose_file_names_the_projects_volume(shop: &Shop) {
+    let import = |name: &str| {
+        let imported = shop.run(&format!(
+            "tar -c compose.yaml | skep volume import {name} -"
+        ));
+        imported.ok();
+        imported.err
+    };
+    let warned = import(&shop.project.directory);
+    assert!(
+        warned.contains(&format!("import into {}", shop.volume())),
+        "{warned}"
+    );
+    assert!(!import("other").contains("WARNING"));
+}
+
+fn an_option_that_an_existing_volume_lacks_is_refused(shop: &Shop) {
+    let create = "volume create --driver replicated films -o max-pause";
+    shop.skep(&format!("{create}=5s")).ok();
+    shop.retry("volume ps films");
+    shop.skep(&format!("{create}=20s")).fails_with("max-pause");
+    shop.skep(&format!("{create}=5s")).ok();
+}
+
+fn a_read_only_release_does_not_hide_the_data_from_a_later_rename(shop: &mut Shop) {
+    let file = shop.laptop.path("shop/compose.yaml");
+    let writable = fs::read_to_string(&file).unwrap();
+    fs::write(&file, writable.replace(":/data'", ":/data:ro'")).unwrap();
+    shop.skep("compose up --wait").ok();
+    let directory = std::mem::replace(&mut shop.project.directory, "renamed".into());
+    shop.deploy().fails_with("has its data in");
+    shop.project.directory = directory;
+    shop.deploy().ok();
+    shop.assert_every_sale();
+}
+
+/// Leaves the project down.
+fn a_one_off_does_not_take_the_till_past_the_refusal_of_a_renamed_volume(shop: &mut Shop) {
+    shop.skep("compose run --rm -T till true").ok();
+    let directory = std::mem::replace(&mut shop.project.directory, "sales".into());
+    shop.edit();
+    for _ in 0..2 {
+        shop.skep("compose run --rm -T till true")
+            .fails_with("volume import");
+        shop.deploy().fails_with("volume import");
+        shop.skep("compose down").ok();
+    }
+    shop.project.directory = directory;
+    shop.edit();
+}
+
+/// Needs a project that is down.
+fn a_project_under_another_name_is_warned_of_its_former_volume(shop: &Shop) {
     let renamed = shop.skep("compose -p bistro up -d");
     renamed.ok();
     assert!(renamed.err.contains("`name: shop`"), "{renamed}");
+    shop.skep("compose -p bistro down -v").ok();
+}
+
+fn a_dropped_services_volume_does_not_hold_up_the_others_after_down(shop: &Shop) {
+    let more = shop.laptop.path("shop/compose.override.yaml");
+    let idle = "image: busybox, command: [sleep, 1d], stop_signal: KILL";
+    let web = format!("web: {{{idle}}}");
+    fs::write(
+        &more,
+        format!("services: {{{web}, cache: {{{idle}, volumes: [/cache]}}}}"),
+    )
+    .unwrap();
+    shop.deploy().ok();
+    shop.skep("compose down").ok();
+    fs::write(&more, format!("services: {{{web}}}")).unwrap();
+    let deployed = shop.deploy();
+    deployed.ok();
+    assert!(
+        deployed
+            .err
+            .contains("no service gets the data of shop_cache"),
+        "{deployed}"
+    );
 }
