@@ -30,7 +30,7 @@ system_target() {
     done || true
 }
 
-# Earlier versions of cross/install and cross/card put the units into
+# The installers of earlier versions put the units into
 # /etc/systemd/system, where they hide newer ones. Removes them from the system
 # whose root is $1, unless they were edited. $2 is the directory of the new units.
 retire_old_units() {

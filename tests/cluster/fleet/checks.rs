@@ -2,8 +2,9 @@
 
 use super::first_boot::{PUBLIC_KEY, SECRET_KEY};
 use super::*;
-use skep_tests::{CmdOutput, Fleet, run, sample, skep};
+use skep_tests::{CmdOutput, Fleet, Lan, run, sample, skep};
 use std::process::Command;
+use std::sync::Arc;
 
 const STACK: &str =
     "services: {web: {image: 'web:1', secrets: [a]}}\nsecrets: {a: {file: stack.yml}}\n";
@@ -259,4 +260,27 @@ fn init_refuses_the_stacks_that_a_new_swarm_would() {
         "networks: {edge_default: {external: true}}",
     )
     .ok();
+}
+
+/// The unit tests of `card` run the first boot's installation, so any program will do as the release.
+#[test]
+fn a_board_with_a_members_card_image_joins_by_itself() {
+    let fleet = Fleet::prepare();
+    fleet.init(&[]).ok();
+    let script = format!(
+        "{ARMHF_SYSTEM}
+         mkdir -p release/bin; cp root/usr/bin/sh release/bin/skep; touch release/install
+         tar -czf skep.tar.gz release
+         skep card --from system.img --provision member --release skep.tar.gz -o member.img
+         rm -r member; mcopy -s -i member.img@@1M ::skep member"
+    );
+    sh(&fleet, &script).ok();
+    let lan = Arc::new(Lan::new());
+    let [mut founder, mut member] = ["founder", "member"].map(|role| fleet.flash(&lan, role));
+    founder.boot();
+    member.boot();
+    assert!(wait_for_nodes(&founder, 2).contains(&info(&member, "{{.Name}}")));
+    wait("the token is gone from the card", || {
+        card_files(&member) == ["skep.toml"]
+    });
 }

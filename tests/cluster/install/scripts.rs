@@ -1,4 +1,4 @@
-//! Tests `cross/install` and `cross/card`.
+//! Tests `cross/install` .
 
 use super::board::{Board, TIMEOUT, WANTS, write_armv7_header};
 use skep_tests::{CmdOutput, copy_executable, root, run_with_timeout, skep, write_script};
@@ -64,31 +64,4 @@ fn a_binary_that_does_not_run_replaces_nothing() {
     on_host(&board, "SKEP_BIN=armv7 $0/install root@board").fails_with("does not run");
     assert_eq!(board.sh("find /usr/local /tmp ! -type d").ok(), "");
     assert_eq!(board.take_calls(), [""; 0]);
-}
-
-#[test]
-fn a_card_gets_its_own_name_despite_imagers_settings() {
-    let board = Board::new();
-    let files = "touch /etc/os-release /etc/rpi-issue
-                 echo 127.0.1.1 raspberrypi >/etc/hosts
-                 echo 0123456789abcdef >/etc/machine-id";
-    board.sh(files).ok();
-    let card = "SKEP_BIN=/usr/bin/true $0/card --name 'pi-{serial}' root";
-    let stock = on_host(&board, card);
-    assert!(stock.err.contains("has no user"), "{stock}");
-
-    let user_data = board.path("boot/firmware/user-data");
-    fs::write(&user_data, "hostname: imager\nusers:\n- name: pi\n").unwrap();
-    assert_eq!(on_host(&board, card).exits(0).err, "");
-    let edited = fs::read_to_string(user_data).unwrap();
-    assert_eq!(edited, "# hostname: imager\nusers:\n- name: pi\n");
-    let first_boot = format!(
-        "$(sed -n s/^ExecStart=//p {WANTS}/skep-hostname.service)
-         hostname; cat /etc/hostname /etc/hosts; ls /etc/skep"
-    );
-    let names = ["pi-abcdef", "pi-abcdef", "127.0.1.1 pi-abcdef"];
-    assert_eq!(board.sh(&first_boot).lines(), names);
-
-    on_host(&board, "touch os.img.xz; $0/card os.img.xz").fails_with("is compressed");
-    on_host(&board, "$0/card --name 'pi-{mac}' root").fails_with("letters, digits");
 }
