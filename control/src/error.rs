@@ -55,6 +55,8 @@ pub enum Kind {
     Unavailable,
     /// 503: this node is not the leader. Retry at the node given by `View::leader`.
     NotLeader,
+    /// 503: this node knows no leader. Retry after the election.
+    NoLeader,
 }
 
 impl Kind {
@@ -66,7 +68,7 @@ impl Kind {
             Self::Conflict => 409,
             Self::Internal => 500,
             Self::NotImplemented => 501,
-            Self::Unavailable | Self::NotLeader => 503,
+            Self::Unavailable | Self::NotLeader | Self::NoLeader => 503,
         }
     }
 }
@@ -98,13 +100,11 @@ impl ApiError {
         not_leader => NotLeader;
     }
 
-    /// Returns true if the request failed only because this node is not the leader, so that it can
-    /// be sent to the next one.
-    ///
-    /// [`Kind`] is a released, exhaustive enum without a variant for [`NO_LEADER`], which leaves
-    /// the message as the only way to recognise that error.
-    pub fn is_no_leader(&self) -> bool {
-        self.kind == Kind::NotLeader || self.message == NO_LEADER
+    pub fn no_leader() -> Self {
+        Self {
+            kind: Kind::NoLeader,
+            message: NO_LEADER.to_owned(),
+        }
     }
 }
 

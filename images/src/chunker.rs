@@ -28,7 +28,7 @@ const BLAKE3_HEADER: &[u8; HASH_BYTES + 4] = b"blake3\0\0\0\0\0\0\0\0\0\0\0\0\0\
 pub(crate) enum Algorithm {
     /// Several times faster on a CPU without SHA instructions, as in a Raspberry Pi 3 or 4.
     Blake3,
-    /// What older versions store, send and ask for.
+    /// What versions before 0.3.0 have stored with a layer.
     Sha256,
 }
 

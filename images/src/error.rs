@@ -62,8 +62,8 @@ impl Error {
         }
     }
 
-    /// Returns true if the disk was full. The released `Error` has no room for an errno, so this
-    /// looks for the text that `format_io_error` gives to `ENOSPC`.
+    /// Returns true if the disk was full. An `Error` keeps no errno, so this looks
+    /// for the text that `format_io_error` gives to `ENOSPC`.
     #[doc(hidden)]
     pub fn is_disk_full(&self) -> bool {
         self.kind == Kind::Internal

@@ -153,13 +153,12 @@ async function aStoppedServiceDoesNotLookBroken(page) {
 async function whatIsUnknownBecomesANote(page) {
   const mounts = [{ kind: "volume", source: "db", target: MARKUP, readOnly: false }];
   const revision = { number: 1, time: 1e12, source: "", status: "deployed", message: "", current: true, changes: null };
-  first.stack1 = { revisions: [revision], note: "The leader is too old.", images: null, isProject: true };
+  first.stack1 = { revisions: [revision], images: [], isProject: true };
   first["stack1/timeline"] = null;
   first.usage = { tasks: [{ service: "service4", cpu: 0.5, memory: null }, { service: "service5", cpu: 0.25, memory: 2048 }], note: "" };
   first.sizes = { node1: { volumes: {}, note: "The sizes on pi1 are unknown." } };
   server.send("events", { services: [{ ...swarm.services[4], mounts }] });
   await page.goto(`${server.url}#/stacks/stack1`);
-  await see(page, "[aria-label=History] .note", "The leader is too old.");
   await see(page, "[aria-label=History] .note", "The stand-in refuses.");
   await see(page, ".revision", "Revision 1");
   await see(page, ".note", "skep compose pull --dry-run");
@@ -183,7 +182,7 @@ async function aProjectsTimelineIsAskedForRarelyAndStaysText(page) {
     entry("failover", "failover-1", 12, "db moved from pi1 to pi2"),
     ...points,
   ];
-  first.stack2 = { revisions: [revision(1, "deployed", false), revision(2, "deployed", true)], note: "", images, isProject: true };
+  first.stack2 = { revisions: [revision(1, "deployed", false), revision(2, "deployed", true)], images, isProject: true };
   first["stack2/timeline"] = { entries, warnings: [MARKUP] };
   let asked = 0;
   const record = (request) => request.url().endsWith("/timeline") && asked++;

@@ -435,7 +435,7 @@ fn ssh_runs_only_while_a_page_is_open_and_carries_a_bundle() {
         .text;
     for expected in [
         r#"{"progress":"Creating service shop_idle"}"#,
-        r#"{"done":"#,
+        r#"{"stack":"#,
     ] {
         assert!(deployed.contains(expected), "{deployed}");
     }

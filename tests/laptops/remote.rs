@@ -142,7 +142,7 @@ fn dashboard(pc: &Laptop) {
     let dropped = curl(format!(
         "--data-binary @shop.skep '{base}api/bundles?stack=dropped'"
     ));
-    assert!(dropped.ok().contains("Deployed the project"), "{dropped}");
+    assert!(dropped.ok().contains(r#"{"stack":"#), "{dropped}");
     assert_eq!(pc.sh("find wine/drive_c -name 'skep-*.tmp'").ok(), "");
 }
 

@@ -1,5 +1,5 @@
 //! The stack file that a bundle carries. Unlike the form that Docker's client prints, it loses
-//! nothing. Released versions read it too, and ignore its settings.
+//! nothing.
 
 use super::section::Section;
 use super::yaml::node::{Entry, Node, Value};
@@ -9,8 +9,7 @@ use crate::model::stack::ReleaseNumber;
 /// The top-level key of the [`BundleSettings`].
 const SETTINGS_KEY: &str = "x-skep-bundle";
 
-/// A top-level key that versions up to 0.2.0 refuse by its name. It marks a stack to which they would
-/// give another meaning.
+/// A top-level key that the bundles of 0.5.0 and earlier may have. It means nothing, and is skipped.
 pub(super) const GUARD_KEY: &str = "needs-a-skep-newer-than-0.2.0";
 
 /// How a bundle asks to be deployed.
@@ -58,10 +57,6 @@ impl Stack {
     /// Prints the stack for a bundle. `settings` replace any that it has.
     pub fn to_bundle_yaml(&self, settings: &BundleSettings) -> String {
         let mut stack = self.lossless();
-        let mut mounts = self.services.values().flat_map(|it| &it.volumes.0);
-        if self.is_compose() || mounts.any(|it| it.is_project()) {
-            stack.extensions.set(GUARD_KEY, Value::Bool(true));
-        }
         stack.extensions.reset(&[SETTINGS_KEY.to_owned()]);
         if *settings != BundleSettings::default() {
             let name = settings.stack.iter().map(|it| ("stack", Value::text(it)));

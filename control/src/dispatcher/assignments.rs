@@ -8,7 +8,7 @@
 
 use crate::access::Restrictions;
 use crate::catalog::listing;
-use crate::labels::{self, BALANCE_LABEL};
+use crate::labels::BALANCE_LABEL;
 use crate::limits::{NODE_SPEC_BYTES_MAX, estimated_size};
 use crate::model::dirty_nodes::DirtyNodes;
 use crate::model::*;
@@ -93,7 +93,7 @@ fn sendable_assignments<'a>(state: &'a State, node: &NodeId) -> Vec<&'a Assignme
 }
 
 fn service_labels(revision: &Revision) -> Labels {
-    let mut labels = labels::for_nodes(&revision.service_labels);
+    let mut labels = revision.service_labels.clone();
     if revision.job.is_some() && label_bool(&labels, OFFLINE_START_LABEL).is_none() {
         labels.insert(OFFLINE_START_LABEL.to_owned(), false.to_string());
     }

@@ -4,7 +4,7 @@
 use super::leader::LeaderState;
 use super::unresolved::UnresolvedProposal;
 use super::*;
-use crate::error::{LOCKED, NO_LEADER, NOT_THE_LEADER};
+use crate::error::{LOCKED, NOT_THE_LEADER};
 use crate::plan::PlanInput;
 use crate::request::{self, Context, LeaderTime, ManagerCounts};
 use crate::stack;
@@ -184,7 +184,7 @@ impl Manager {
         let proposed = proposed.map(|(ticket, _)| (ticket, ApiError::unavailable(OUTCOME_UNKNOWN)));
         let reads = std::mem::take(&mut self.reads).into_values();
         let reads = reads.map(|(ticket, _)| ticket);
-        let reads = reads.map(|ticket| (ticket, ApiError::unavailable(NO_LEADER)));
+        let reads = reads.map(|ticket| (ticket, ApiError::no_leader()));
         proposed.into_iter().chain(reads).collect()
     }
 
@@ -352,7 +352,7 @@ impl Engine {
                 "{NOT_THE_LEADER}: node {} at {} does",
                 leader.node, leader.addr
             )),
-            None => ApiError::unavailable(NO_LEADER),
+            None => ApiError::no_leader(),
         }
     }
 

@@ -164,7 +164,7 @@ impl Engine {
                 let is_accepted = self.accept_leader(at.now, cluster_info.term, &from.node);
                 if is_accepted && !self.has_newer_info(&cluster_info) {
                     self.has_leader_update = true;
-                    // A leader of a released version sends none, which removes none.
+                    // A bulletin without records removes none.
                     if let Some(records) = records {
                         self.set_node_records(records);
                     }

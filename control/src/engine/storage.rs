@@ -180,7 +180,7 @@ impl LeaderState {
         })
     }
 
-    /// Records what came with a node's description. Versions up to 0.2.0 send `None`.
+    /// Records what came with a node's description.
     pub(super) fn set_storage(&mut self, node: &NodeId, mut storage: Option<Arc<NodeStorage>>) {
         match &mut storage {
             Some(storage) if self.storage.get(node) == Some(storage) => return,

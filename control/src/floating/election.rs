@@ -24,7 +24,7 @@ pub(crate) struct Local<'a> {
     pub(crate) serves: BTreeSet<ServiceId>,
     pub(crate) is_stopping: bool,
     pub(crate) has_stalls: bool,
-    /// Whether a service still exists. A released leader sends no new plan.
+    /// Whether a service still exists. The plan may not say so yet.
     pub(crate) exists: &'a dyn Fn(&ServiceId) -> bool,
     /// Whether a node may speak for a service.
     pub(crate) is_trusted: &'a dyn Fn(&NodeId, &ServiceId) -> bool,

@@ -222,28 +222,5 @@ fn known_labels(scope: Scope) -> String {
     }
 }
 
-/// Returns a service's labels with each boolean as `true` or `false`, the only spellings that
-/// released nodes read.
-pub(crate) fn for_nodes(labels: &Labels) -> Labels {
-    respell(labels, |_| true)
-}
-
-/// Like `for_nodes`, but only for the labels of which a released leader would refuse another
-/// spelling in every later update. The others are stored as the user wrote them.
-pub(crate) fn for_managers(labels: &Labels) -> Labels {
-    respell(labels, |label| label.is_strict)
-}
-
-fn respell(labels: &Labels, is_chosen: impl Fn(&Label) -> bool) -> Labels {
-    let mut labels = labels.clone();
-    for (name, text) in &mut labels {
-        let label = find(Scope::Service, name).filter(|it| it.value == Value::Boolean);
-        if let Some(value) = parse_bool(text).filter(|_| label.is_some_and(&is_chosen)) {
-            *text = value.to_string();
-        }
-    }
-    labels
-}
-
 #[cfg(test)]
 mod tests;

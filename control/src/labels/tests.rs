@@ -101,11 +101,6 @@ fn every_boolean_is_read_in_its_usual_spellings() {
             for label in TABLE.iter().filter(|label| label.value == Value::Boolean) {
                 assert_eq!(warned(label.scope, label.name, text), "");
             }
-            let sent = for_nodes(&one(FENCE_LABEL, text));
-            assert_eq!(sent, one(FENCE_LABEL, &expected.to_string()));
-            let stored = for_managers(&one(STICKY_LABEL, text));
-            assert_eq!(stored, one(STICKY_LABEL, &expected.to_string()));
-            assert_eq!(for_nodes(&one(TAGS_LABEL, text)), one(TAGS_LABEL, text));
         }
     }
 }

@@ -174,7 +174,6 @@ pub(super) fn unanswered(pass: &PlanPass<'_>, service: &Service) -> Option<Strin
             let record = &pass.paths[path];
             let node = state.nodes().find(|it| {
                 input.reaches.of(&it.id) == NodeLiveness::Up
-                    && !input.reaches.is_older_version(&it.id)
                     && answer(input, &it.id, path, record.round).is_none()
             })?;
             Some(
@@ -195,8 +194,7 @@ pub(super) fn shared_roots<'a>(pass: &PlanPass<'a>, service: &Service) -> Vec<&'
     let is_scarce = |path: &&str| {
         pass.paths.get(path).is_some_and(|record| {
             let has = |it: &&Node| {
-                pass.input.reaches.is_older_version(&it.id)
-                    || answer(pass.input, &it.id, path, record.round) == Some(&PathState::Present)
+                answer(pass.input, &it.id, path, record.round) == Some(&PathState::Present)
             };
             record.is_used && pass.input.state.nodes().filter(has).nth(1).is_none()
         })
@@ -223,8 +221,6 @@ pub(super) fn missing_on<'a>(
         let record = &pass.paths[path];
         let is_on_disk = match answer(pass.input, &node.id, path, record.round) {
             Some(PathState::Present) => continue,
-            // Such a node can only try.
-            None if pass.input.reaches.is_older_version(&node.id) => continue,
             None => return Err(Obstacle::Here(waits_for(node, path))),
             Some(PathState::Unavailable(why)) => {
                 return Err(Obstacle::Here(format!("on {name}, {why}")));
@@ -344,11 +340,6 @@ fn check_others(
             _ if found == Some(&PathState::Present) || record.nodes.contains_key(&node.id) => {
                 return Err(format!("bind source path {path} is on {name}: {remedy}"));
             }
-            None if input.reaches.is_older_version(&node.id) => {
-                return Err(format!(
-                    "bind source path {path} may be on {name}, whose skep is too old to tell: {remedy}"
-                ));
-            }
             None if input.reaches.of(&node.id) != NodeLiveness::Down => {
                 return Err(waits_for(node, path));
             }
@@ -421,9 +412,7 @@ pub(super) fn claim(
             node.display_name()
         ));
     }
-    if !pass.input.reaches.is_older_version(&node.id) {
-        hold(pass, service, revision, &node.id);
-    }
+    hold(pass, service, revision, &node.id);
     Ok(())
 }
 

@@ -48,8 +48,6 @@ struct NodeRecord {
     /// The assignment generation in the node's last report. The leader itself sends no report.
     generation: Option<u64>,
     storage: Option<Arc<NodeStorage>>,
-    /// It has described itself without its storage, as versions up to 0.2.0 do.
-    is_older_version: bool,
     /// [`LivenessTracker::version`] at its last change.
     version: u64,
 }
@@ -145,7 +143,6 @@ impl LivenessTracker {
         self.version += 1;
         let record = self.records.entry(node.clone()).or_default();
         record.version = self.version;
-        record.is_older_version = storage.is_none();
         if storage
             .iter()
             .flat_map(|it| &it.copies)
@@ -170,12 +167,6 @@ impl LivenessTracker {
 
     pub(crate) fn has_disk_error(&self, node: &NodeId) -> bool {
         self.storage(node).is_some_and(|it| it.disk_error.is_some())
-    }
-
-    pub(crate) fn is_older_version(&self, node: &NodeId) -> bool {
-        self.records
-            .get(node)
-            .is_some_and(|record| record.is_older_version)
     }
 
     /// Drops a removed node.

@@ -46,6 +46,7 @@ pub(super) fn evaluate(context: &mut Context<'_>, join: NodeJoin) -> Outcome {
     let (role, changes) = match &join.token {
         Some(token) => {
             let role = token_role(cluster, token)?;
+            check_floor(&join.description)?;
             check_unique_key(context, &join)?;
             super::access_keys::check_node(context.state, &join.node)?;
             let node = admitted_node(existing, &join, role);
@@ -79,6 +80,17 @@ pub(super) fn evaluate(context: &mut Context<'_>, join: NodeJoin) -> Outcome {
     Ok(Accepted {
         changes,
         reply: RequestReply::Joined(Box::new(response)),
+    })
+}
+
+/// Refuses a node below the version floor. A member still renews its certificate, so that its
+/// containers run on until its owner has upgraded it.
+fn check_floor(description: &NodeDescription) -> Result<(), ApiError> {
+    description.check_floor().map_err(|too_old| {
+        ApiError::conflict(format!(
+            "node {} runs {too_old}: install a newer skep on it, or make its card again",
+            description.hostname
+        ))
     })
 }
 

@@ -11,23 +11,16 @@ const ENTRIES_MAX: usize = 31;
 const STACKS_MAX: usize = 256;
 const TARGET_BYTES_MAX: usize = 512;
 
-pub(super) fn evaluate(context: &Context<'_>, has_volumes: bool) -> Outcome<AnyReply> {
-    let before: LastBackup = context.state.record("").unwrap_or_default();
-    let record = LastBackup {
+pub(super) fn log(context: &Context<'_>, backup: CompleteBackup) -> Outcome<AnyReply> {
+    let state = context.state;
+    let has_volumes = backup.data.is_some();
+    let before: LastBackup = state.record("").unwrap_or_default();
+    let last = LastBackup {
         time: context.wall,
         // A backup of the state alone must not hide how old the saved data is.
         with_volumes: has_volumes.then_some(context.wall).or(before.with_volumes),
     };
-    Ok(Accepted {
-        changes: Vec::from_iter(context.state.put_record("", &record)?),
-        reply: RequestReply::Done.into(),
-    })
-}
-
-pub(super) fn log(context: &Context<'_>, backup: CompleteBackup) -> Outcome<AnyReply> {
-    let state = context.state;
-    let has_volumes = backup.data.is_some();
-    let mut accepted = evaluate(context, has_volumes)?;
+    let mut changes = Vec::from_iter(state.put_record("", &last)?);
     let services = state.services();
     let labels = services.filter_map(|service| service.spec.labels.get(STACK_LABEL));
     let mut stacks: BTreeSet<&String> = labels.collect();
@@ -45,7 +38,7 @@ pub(super) fn log(context: &Context<'_>, backup: CompleteBackup) -> Outcome<AnyR
     });
     let excess = log.entries.len().saturating_sub(ENTRIES_MAX);
     log.entries.drain(..excess);
-    accepted.changes.extend(state.put_record("", &log)?);
+    changes.extend(state.put_record("", &log)?);
     if let Some(mut data) = backup.data {
         for saved in &mut data {
             let identity = saved.identity.take();
@@ -54,7 +47,10 @@ pub(super) fn log(context: &Context<'_>, backup: CompleteBackup) -> Outcome<AnyR
         let time = context.wall;
         // A list that is too long leaves the data unknown, and must not make the backup look overdue.
         let change = state.put_record("", &BackedUpData { time, data });
-        accepted.changes.extend(change.ok().flatten());
+        changes.extend(change.ok().flatten());
     }
-    Ok(accepted)
+    Ok(Accepted {
+        changes,
+        reply: RequestReply::Done.into(),
+    })
 }

@@ -194,11 +194,7 @@ pub enum Operation {
     /// Hands a restore of a backup to the leader, or takes it a step further.
     #[doc(hidden)]
     DataRestore(Box<data_restore::RestoreOrder>),
-    /// Records that a client has written a backup.
-    NoteBackup {
-        has_volumes: bool,
-    },
-    /// Like `NoteBackup`, with where the backup went and what it has.
+    /// Records that a client has written a backup, where that went and what it has.
     #[doc(hidden)]
     LogBackup(Box<crate::model::backup::CompleteBackup>),
     /// Changes the nightly backup, or records how a night has ended.
@@ -340,7 +336,6 @@ pub(crate) fn evaluate(context: &mut Context<'_>, operation: Operation) -> Outco
         } => project_files::evaluate(context.state, &stack, *files, replaces)?,
         Operation::Access(request) => access_keys::evaluate(context.state, request)?,
         Operation::Alerts(request) => alerts::evaluate(context.state, request)?,
-        Operation::NoteBackup { has_volumes } => last_backup::evaluate(context, has_volumes)?,
         Operation::LogBackup(backup) => last_backup::log(context, *backup)?,
         Operation::Site(request) => site::evaluate(context, *request)?,
         Operation::Nightly(request) => nightly::evaluate(context, *request)?,

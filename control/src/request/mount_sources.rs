@@ -142,26 +142,22 @@ fn hostname(context: &Context<'_>, volume: &str) -> Option<String> {
 }
 
 /// What the swarm knows about a service's data.
-pub(crate) struct Facts<'a> {
+struct Facts<'a> {
     /// Whether a node has the volume of this name.
-    pub(crate) exists: &'a dyn Fn(&str) -> bool,
+    exists: &'a dyn Fn(&str) -> bool,
     /// The node that has the latest data of that volume.
-    pub(crate) hostname: &'a dyn Fn(&str) -> Option<String>,
+    hostname: &'a dyn Fn(&str) -> Option<String>,
     /// Given a mount and its successor: if that has older data, the command that removes it.
-    pub(crate) removal_if_older: &'a dyn Fn(&Mount, &Mount) -> Option<String>,
-    pub(crate) is_rollback: bool,
+    removal_if_older: &'a dyn Fn(&Mount, &Mount) -> Option<String>,
+    is_rollback: bool,
     /// Whether a task may have started with this mount of the current spec.
-    pub(crate) was_written: &'a dyn Fn(&Mount) -> bool,
+    was_written: &'a dyn Fn(&Mount) -> bool,
     /// Whether a spec that the service can be rolled back to has this mount.
-    pub(crate) was_mounted: &'a dyn Fn(&Mount) -> bool,
+    was_mounted: &'a dyn Fn(&Mount) -> bool,
 }
 
 /// Returns a warning for each mount of `old` whose data `new` leaves behind, or the refusal.
-pub(crate) fn compare(
-    old: &ServiceSpec,
-    new: &ServiceSpec,
-    facts: &Facts<'_>,
-) -> Result<Vec<String>, String> {
+fn compare(old: &ServiceSpec, new: &ServiceSpec, facts: &Facts<'_>) -> Result<Vec<String>, String> {
     let name = &new.name;
     let mut warnings = Vec::new();
     for before in data_mounts(old, new, facts) {

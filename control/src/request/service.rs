@@ -248,7 +248,6 @@ fn prepare(
     }
     super::validate::service(&spec, before)?;
     floating::validate::check_in(state, &spec, before).map_err(ApiError::invalid)?;
-    spec.labels = labels::for_managers(&spec.labels);
     super::secret::check_references(state, &spec.task_template.container_spec)?;
     for attachment in &mut spec.task_template.networks {
         if PREDEFINED_NETWORKS.contains(&attachment.target.as_str()) {

@@ -117,6 +117,15 @@ pub(super) fn start(
             subject.noun
         )));
     }
+    for node in context.state.nodes() {
+        node.description.check_floor().map_err(|too_old| {
+            ApiError::conflict(format!(
+                "node {} runs {too_old}: install a newer skep on it by hand, or remove it with \
+                 \"skep node rm\"",
+                node.display_name()
+            ))
+        })?;
+    }
     let nodes = context.state.nodes();
     let nodes = nodes.map(|node| (node.id.clone(), UpgradeProgress::Waiting));
     Ok(Upgrade {

@@ -70,23 +70,12 @@ impl Roster {
     }
 }
 
-impl Member {
-    /// Returns whether the site has reported its order without that job, as a version does that
-    /// knows no such jobs.
-    pub(super) fn is_too_old_for(&self, kind: Kind) -> bool {
-        let mut reports = self.heard.iter().map(|heard| &heard.report);
-        kind == Kind::Os
-            && self.os.as_ref().is_some_and(|job| job.id != 0)
-            && reports.any(|report| report.serial == self.serial && report.os.id == 0)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_site_gets_the_common_profiles_and_its_own_and_an_older_one_is_skipped() {
+    fn a_site_gets_the_common_profiles_and_its_own() {
         let mut roster = Roster::default();
         for name in ["berlin", "paris"] {
             roster.add(name, name.to_owned(), Settings::default());
@@ -132,15 +121,6 @@ mod tests {
             roster.sites_that_would_miss("no profiles"),
             ["berlin", "paris"]
         );
-
-        let paris = roster.sites.get_mut("paris").unwrap();
-        let report = Report {
-            serial: paris.serial,
-            ..Report::default()
-        };
-        paris.hear(report, 2);
-        let standing = roster.standing(&roster.sites["paris"], 2);
-        assert!(standing.message.contains("is skipped"), "{standing:?}");
 
         release.profiles.push(profile("rome", "lost"));
         assert!(

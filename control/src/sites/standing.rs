@@ -331,12 +331,6 @@ impl Roster {
             }
             Some(status) if status.message.is_empty() => standing(status.state.into(), name),
             Some(status) => standing(status.state.into(), format!("{name}: {}", status.message)),
-            None if member.is_too_old_for(kind) => standing(
-                SiteState::Waiting,
-                format!(
-                    "{name} is skipped until \"skep sites upgrade\" gives the site a newer skep"
-                ),
-            ),
             None => standing(
                 SiteState::Waiting,
                 format!("{name}: the site has not reported this order yet"),

@@ -10,8 +10,6 @@ pub(super) struct Tally<'a> {
     /// They are silent, or have other trouble.
     doubtful: Vec<&'a str>,
     pending: Vec<&'a str>,
-    /// Their version of skep knows no such job.
-    skipped: Vec<&'a str>,
     /// The same for the last open wave alone.
     has_latest_site: bool,
     has_latest_success: bool,
@@ -80,12 +78,6 @@ impl Roster {
         if let Some(reason) = &rollout.halt {
             return Some(format!("{name} is halted in {wave}: {reason}."));
         }
-        if rollout.is_complete && !tally.skipped.is_empty() {
-            let skipped = some_of(&tally.skipped);
-            return Some(format!(
-                "{name} is rolled out, except to {skipped}, where skep is too old for it."
-            ));
-        }
         if rollout.is_complete {
             return Some(match self.lagging_in(rollout)[..] {
                 [] => format!("{name} is rolled out."),
@@ -146,10 +138,6 @@ impl Roster {
             };
             let is_latest = wave + 1 == rollout.opened;
             tally.has_latest_site |= is_latest;
-            if member.is_too_old_for(rollout.kind) {
-                tally.skipped.push(name);
-                continue;
-            }
             let job = self.standing_of_job(member, rollout.kind);
             let state = job.map_or(SiteState::Waiting, |job| job.state);
             let has_soaked = member.working_seconds(rollout.kind) >= rollout.soak_seconds;
@@ -187,15 +175,6 @@ impl Roster {
         }
         let unsuccessful = [&tally.failed[..], &tally.doubtful].concat();
         let lacks_success = tally.has_latest_site && !tally.has_latest_success;
-        if (lacks_success || tally.total() == 0)
-            && unsuccessful.is_empty()
-            && !tally.skipped.is_empty()
-        {
-            return Some(format!(
-                "skep is too old for it at {}: halt it, and run \"skep sites upgrade\" first",
-                some_of(&tally.skipped)
-            ));
-        }
         (unsuccessful.len() > tally.allowed(rollout) || lacks_success).then(|| {
             format!(
                 "it waits for good news from {}; \"skep sites pin\" leaves a site out",
@@ -213,7 +192,7 @@ impl Tally<'_> {
     /// Returns why the rollout must halt.
     pub(super) fn failure(&self, rollout: &Rollout) -> Option<String> {
         // Without a site that has tried it, as after pins, a change has shown nothing, and never will.
-        if self.total() == 0 && self.skipped.is_empty() && rollout.opened < rollout.waves {
+        if self.total() == 0 && rollout.opened < rollout.waves {
             return Some(
                 "no site is left in its open waves, and it must be given again".to_owned(),
             );

@@ -57,7 +57,7 @@ pub use difference::Detail;
 #[doc(hidden)]
 pub use history::{is_changed_by_hand, is_stopped_by_hand};
 #[doc(hidden)]
-pub use moved_data::{check_before_older_leader, data_targets, has_data};
+pub use moved_data::{data_targets, has_data};
 pub use offline::{check, escape_templates};
 pub(crate) use progress::Evidence;
 pub use progress::progress;

@@ -11,7 +11,7 @@ use crate::model::{
     LEAVE_DATA_LABEL, Mount, STACK_LABEL, Service, ServiceSpec, holds_data, is_one_off,
     kept_volume_name,
 };
-use crate::request::mount_sources::{self, Facts, mounts};
+use crate::request::mount_sources::mounts;
 use crate::state::State;
 use crate::state::revise::leaves_data;
 use crate::volumes::VolumeRecord;
@@ -172,32 +172,6 @@ fn left_behind(
         }
     }
     warnings
-}
-
-/// Makes the leader's checks on a client, for a leader of a version that lacks them. `existing` are
-/// the swarm's volumes. Returns the warnings, or the refusal.
-pub fn check_before_older_leader(
-    stack: &str,
-    deployed: &[&ServiceSpec],
-    specs: &[ServiceSpec],
-    existing: &BTreeSet<&str>,
-) -> Result<Vec<String>, String> {
-    let facts = Facts {
-        exists: &|volume| existing.contains(volume),
-        hostname: &|_| None,
-        removal_if_older: &|_, _| None,
-        is_rollback: false,
-        was_written: &|_| true,
-        was_mounted: &|_| false,
-    };
-    let mut warnings = check_names(stack, deployed, specs, existing, facts.hostname)?;
-    for new in specs {
-        for old in deployed.iter().filter(|old| old.name == new.name) {
-            let compared = mount_sources::compare(old, new, &facts);
-            warnings.extend(compared.map_err(|why| format!("service {}: {why}", new.name))?);
-        }
-    }
-    Ok(warnings)
 }
 
 /// `deployed` has the services that run before those that have been removed.

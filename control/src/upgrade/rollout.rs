@@ -293,16 +293,11 @@ impl Rollout {
         if let Some((node, _)) = untried.find(|(_, it)| !proven.contains(&it.architecture)) {
             return Ok(vec![(*node).clone()]);
         }
-        // A manager that was left out may be too old to carry on as the leader, so the present
-        // leader then stays until the workers are done.
-        let is_skipped = |progress: &Progress| matches!(progress, Progress::Skipped(_));
-        let mut all = self.nodes();
-        let leader_stays =
-            !workers.is_empty() && all.any(|(_, it, member)| member.is_manager && is_skipped(it));
-        let managers = managers.iter();
-        let managers = managers.filter(|(_, it)| !(it.is_leader && leader_stays));
         // One that is up but cannot vote may need the new binary, and is the only one that can go.
-        if let Some((node, manager)) = managers.min_by_key(|(_, it)| (it.is_voting, it.is_leader)) {
+        if let Some((node, manager)) = managers
+            .iter()
+            .min_by_key(|(_, it)| (it.is_voting, it.is_leader))
+        {
             if !proven.contains(&manager.architecture)
                 && let Some(worker) = self.stalled_worker(&manager.architecture)
             {

@@ -17,7 +17,7 @@ struct Swarm {
     reports: BTreeMap<NodeId, UpgradeReport>,
     /// Nodes on which the new binary fails.
     broken: BTreeSet<NodeId>,
-    too_old: BTreeSet<NodeId>,
+    without_archive: BTreeSet<NodeId>,
     silent_ms: BTreeMap<NodeId, u64>,
     /// The nodes that restarted, by round.
     restarts: Vec<Vec<String>>,
@@ -103,8 +103,8 @@ impl Swarm {
         let members = &self.rollout.members;
         if members[node].state != NodeState::Ready {
             return None;
-        } else if self.too_old.contains(node) {
-            return Some(UpgradeReport::Unsupported("too old".into()));
+        } else if self.without_archive.contains(node) {
+            return Some(UpgradeReport::Unsupported("no archive".into()));
         }
         let report = self.reports.entry(node.clone());
         if *report.or_insert(UpgradeReport::Fetching) == UpgradeReport::Ready && order.may_restart {
@@ -292,11 +292,14 @@ fn a_node_that_never_returns_from_its_trial_halts_the_rollout() {
 }
 
 #[test]
-fn nodes_that_are_too_old_block_nothing_and_cannot_become_leader_early() {
+fn nodes_without_an_archive_block_nothing() {
     let mut swarm = Swarm::new(3, 4);
-    swarm.too_old = ["w0".into(), "m1".into()].into();
-    assert_eq!(swarm.settle(), "w1, m2, w2 w3, m0");
-    assert_eq!(swarm.progress("m1"), &Progress::Skipped("too old".into()));
+    swarm.without_archive = ["w0".into(), "m1".into()].into();
+    assert_eq!(swarm.settle(), "w1, m2, m0, w2 w3");
+    assert_eq!(
+        swarm.progress("m1"),
+        &Progress::Skipped("no archive".into())
+    );
     assert_eq!(swarm.rollout.phase(), Phase::Complete);
 }
 

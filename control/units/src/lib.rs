@@ -9,11 +9,13 @@ mod io_error;
 mod net;
 mod sizes;
 pub mod text;
+mod version;
 
 pub use bridge::BridgeAddress;
 pub use io_error::{error_text, format_io_error};
 pub use net::{parse_cidr, percent_decode, percent_encode};
 pub use sizes::{binary_size, human_size, short_size};
+pub use version::{TooOld, Version};
 
 /// Nanoseconds in a second.
 const SECOND: i64 = 1_000_000_000;

@@ -83,34 +83,23 @@ impl Store {
         self.inner.blobs.read_document(digest).ok()
     }
 
-    /// Returns a layer's chunk list with SHA-256 hashes, for [`Fetch::open`] on a node of any
-    /// version. Reads and verifies the entire layer.
-    pub fn chunks(&self, blob: &Digest) -> Result<Vec<u8>> {
-        self.verified_chunks(blob, Algorithm::Sha256)
-    }
-
-    /// Like [`Store::chunks`] with BLAKE3 hashes, which cost both nodes less. Older versions reject
-    /// this list.
-    pub fn blake3_chunks(&self, blob: &Digest) -> Result<Vec<u8>> {
-        self.verified_chunks(blob, Algorithm::Blake3)
-    }
-
-    fn verified_chunks(&self, digest: &Digest, algorithm: Algorithm) -> Result<Vec<u8>> {
+    /// Returns a layer's chunk list, for [`Fetch::open`] on another node. Reads and verifies the entire
+    /// layer.
+    pub fn blake3_chunks(&self, digest: &Digest) -> Result<Vec<u8>> {
         let mut lease = Lease::new(&self.inner);
         lease.pin(*digest);
         let mut blob = self.inner.blobs.reader(digest)?;
         // The stored list comes from verified data, so one hash of each chunk proves both intact.
-        if algorithm == Algorithm::Blake3
-            && let Some(stored) = blob.stored_chunks()
+        if let Some(stored) = blob.stored_chunks()
             && stored.matches(&mut blob.unverified())?
         {
             return Ok(stored.to_bytes());
         }
         if blob.verifies_itself() {
-            return Ok(ChunkList::compute(algorithm, &mut blob)?.to_bytes());
+            return Ok(ChunkList::compute(Algorithm::Blake3, &mut blob)?.to_bytes());
         }
         let mut hashed = HashingReader::new(blob);
-        let chunks = ChunkList::compute(algorithm, &mut hashed)?;
+        let chunks = ChunkList::compute(Algorithm::Blake3, &mut hashed)?;
         let (actual, _) = hashed.finish();
         if actual != *digest {
             return Err(Error::internal(format!(

@@ -1,6 +1,7 @@
 //! Reads skep's own release archives, and checks them against `SHA256SUMS` and its signature.
 
 mod arch;
+mod version;
 
 pub use arch::{Arch, ELF_HEAD_BYTES};
 
@@ -9,8 +10,10 @@ use crate::compression::decompress;
 use crate::error::{Error, Result};
 use crate::oci::digest::{Digest, HashingReader};
 use skep_tree::{Kind, Member, TarReader};
+use skep_units::Version;
 use std::io::{self, Read, Write};
 use std::path::Path;
+use version::VersionFinder;
 
 /// Maximum size of an archive, packed or unpacked, in bytes. It leaves room for a debug build.
 pub const ARCHIVE_BYTES_MAX: u64 = 512 << 20;
@@ -37,16 +40,19 @@ pub struct Contents {
     pub binary: Digest,
     /// From the binary's ELF header.
     pub architecture: Arch,
+    /// From the binary's content. A custom build may name none.
+    pub version: Option<Version>,
     pub has_installer: bool,
 }
 
 /// Copies the binary of a release archive to `to`.
 ///
 /// # Errors
-/// Fails if this is no release archive, or on an I/O error.
+/// Fails if this is no release archive, if its version is below the floor, or on an I/O error.
 pub fn extract_binary(archive: impl Read, to: &mut dyn Write) -> Result<Contents> {
     let invalid = |e: io::Error| Error::invalid(format!("not a release archive of skep: {e}"));
     let mut packed = HashingReader::new(archive.take(ARCHIVE_BYTES_MAX));
+    let mut to = VersionFinder::new(to);
     let mut found = None;
     let mut has_installer = false;
     {
@@ -67,7 +73,7 @@ pub fn extract_binary(archive: impl Read, to: &mut dyn Write) -> Result<Contents
             // The limit on the stream does not cover the holes of a sparse file.
             let is_file = entry.kind == Kind::File && entry.size <= ARCHIVE_BYTES_MAX;
             if is(BINARY_PATH) && found.is_none() && is_file {
-                found = Some(copy_binary(body, to)?);
+                found = Some(copy_binary(body, &mut to)?);
             }
         }
         // Reach the end, where the decoder verifies its checksum.
@@ -79,6 +85,12 @@ pub fn extract_binary(archive: impl Read, to: &mut dyn Write) -> Result<Contents
         )))
     };
     let (binary, architecture) = found.ok_or_else(missing)?;
+    // Cards, upgrades and sites all read their archives here. Such a binary may misread today's data.
+    if let Some(Err(too_old)) = to.found.map(Version::check_floor) {
+        return Err(Error::invalid(format!(
+            "it has {too_old}: use the archive of a newer release"
+        )));
+    }
     io::copy(&mut packed, &mut io::sink())?;
     let (archive, size) = packed.finish();
     Ok(Contents {
@@ -86,6 +98,7 @@ pub fn extract_binary(archive: impl Read, to: &mut dyn Write) -> Result<Contents
         size,
         binary,
         architecture,
+        version: to.found,
         has_installer,
     })
 }
@@ -171,6 +184,19 @@ mod tests {
     }
 
     #[test]
+    fn an_archive_below_the_floor_is_refused_whatever_its_name() {
+        let extract = |header: &str| {
+            let binary = [elf(2, 62), header.into()].concat();
+            let archive = archive("skep_9.0.0_amd64/bin/skep", &binary);
+            extract_binary(&archive[..], &mut io::sink())
+        };
+        let refusal = extract("skep/0.4.0 (linux)").unwrap_err().message;
+        assert!(refusal.starts_with("it has skep 0.4.0"), "{refusal}");
+        let contents = extract("skep/0.5.0 (linux)").unwrap();
+        assert_eq!(contents.version, Some(Version::FLOOR));
+    }
+
+    #[test]
     fn the_architecture_comes_from_the_binary_and_not_from_its_name() {
         for (class, machine, architecture) in [
             (2, 183, Arch::Arm64),
@@ -185,6 +211,7 @@ mod tests {
                 size: archive.len() as u64,
                 binary: Digest::of(&binary),
                 architecture,
+                version: None,
                 has_installer: false,
             };
             assert_eq!(extract_binary(&archive[..], &mut copy).unwrap(), expected);

@@ -96,7 +96,7 @@ fn receive(store: &Store, from: impl Read, keys: &[PublicKey]) -> crate::Result<
 fn copy_layer(from: &Store, to: &Store, layer: Digest, size: Option<u64>) -> crate::Result<()> {
     let offer = from.offer(&layer);
     let offer = offer.ok_or_else(|| Error::not_found("nobody has it"))?;
-    let list = from.chunks(&layer)?;
+    let list = from.blake3_chunks(&layer)?;
     let mut fetch = to.fetch(layer, None, None);
     let partial = fetch.open(layer, size.unwrap_or(crate::listed_bytes(&list)), &list)?;
     for part in partial.lacking() {

@@ -536,10 +536,6 @@ fn the_stored_chunk_list_is_served_only_while_the_layer_matches_it() {
             .to_bytes()
     };
     assert_eq!(
-        local.store.chunks(&blob).unwrap(),
-        expected(Algorithm::Sha256)
-    );
-    assert_eq!(
         local.store.blake3_chunks(&blob).unwrap(),
         expected(Algorithm::Blake3)
     );

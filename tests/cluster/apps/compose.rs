@@ -317,7 +317,7 @@ fn a_build_is_deployed_when_asked_for_and_watch_syncs_a_saved_file() {
     let rules = "[{action: sync, path: www, target: /www}, {action: rebuild, path: Dockerfile}]";
     owner.write(
         "compose.yaml",
-        &format!("services: {{web: {{build: ., {SERVE}, ports: ['8080:80'], develop: {{watch: {rules}}}}}}}"),
+        &format!("services: {{web: {{build: ., user: '0:123', {SERVE}, ports: ['8080:80'], develop: {{watch: {rules}}}}}}}"),
     );
     owner.write("Dockerfile", "FROM busybox\nCOPY www /www");
     for (text, line, served) in [
@@ -339,6 +339,12 @@ fn a_build_is_deployed_when_asked_for_and_watch_syncs_a_saved_file() {
     owner.write("www/page", "four");
     owner.wait_for_page("four");
     assert_eq!(owner.tasks("shop_web"), task);
+    let group = owner.skep("compose exec -T web stat -c %g /www/page");
+    assert_eq!(
+        group.ok(),
+        "123",
+        "the file belongs to the container's user"
+    );
     owner.write(
         "Dockerfile",
         "FROM busybox\nRUN mkdir -p /www && echo five >/www/page",

@@ -338,7 +338,8 @@ fn a_bundle_names_what_it_leaves_out() {
     for (text, is_there) in [
         ("hunter2", false),
         ("create_host_path", false),
-        ("newer-than-0.2.0", true),
+        ("newer-than-0.2.0", false),
+        ("services:", true),
     ] {
         assert_eq!(dir_contains(&dir.join("out"), text), is_there, "{text}");
     }

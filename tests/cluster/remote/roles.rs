@@ -38,7 +38,7 @@ fn every_route_admits_exactly_the_roles_that_the_listing_names() {
         let request = parts.collect::<Vec<_>>().join("/");
         let least = ROLES.iter().position(|it| *it == least_role).unwrap();
         // Only refusals are tried on routes that reboot, or whose handlers serve only nodes.
-        let special = ["reboot", "/order", "/catalog", "/relay/"];
+        let special = ["reboot", "/order", "/catalog"];
         let is_for_refusal = special.iter().any(|it| request.contains(it));
         for (rank, role) in ROLES
             .iter()

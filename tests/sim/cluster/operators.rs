@@ -210,7 +210,11 @@ fn resolve_request<T>(
                 .retain(|(item, _)| *item > ticket || is_open(*item));
         }
         // The change may have been applied despite the error.
-        Err(error) if matches!(error.kind, Kind::Unavailable | Kind::Internal) => {}
+        Err(error)
+            if matches!(
+                error.kind,
+                Kind::Unavailable | Kind::NoLeader | Kind::Internal
+            ) => {}
         Err(_) => {
             expected.pending.swap_remove(at);
         }

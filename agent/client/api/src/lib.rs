@@ -35,11 +35,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Empty, Full, StreamBody};
 use hyper::body::{Bytes, Frame, Incoming};
-use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderName, UPGRADE};
+use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderName, SERVER, UPGRADE};
 use hyper::{Method, Request, StatusCode};
 use serde::{Serialize, de::DeserializeOwned};
 use skep_http::{HttpStream, RequestSender};
 use skep_types::ErrorResponse;
+use skep_types::routing::{MISSING_ROUTE_ADVICE, NO_SUCH_ROUTE};
+use skep_units::Version;
 use smol::io::AsyncReadExt;
 
 pub use answer::Answer;
@@ -100,12 +102,6 @@ impl RequestError {
 
     pub fn is_not_found(&self) -> bool {
         self.status == Some(404)
-    }
-
-    /// Returns true if the daemon lacks the route. A missing object has the same status, so only the
-    /// message differs.
-    pub fn is_missing_route(&self) -> bool {
-        self.is_not_found() && self.message == "page not found"
     }
 }
 
@@ -261,7 +257,7 @@ impl Client {
             return Ok(ping);
         }
         let response = match self.node() {
-            Some(node) => self.ping_node(node)?,
+            Some(_) => self.ping_node()?,
             None => smol::block_on(self.send(Method::HEAD, "/_ping", Vec::new(), empty_body()))?,
         };
         let header = |name: &str| {
@@ -424,7 +420,28 @@ impl Client {
         }
         let is_unreachable = matches!(&result, Err(e) if e.kind == RequestErrorKind::Unreachable);
         self.is_unreachable.store(is_unreachable, Ordering::Relaxed);
-        result
+        let response = result?;
+        self.check_node_version(&response)?;
+        Ok(response)
+    }
+
+    /// Refuses a node below the version floor. Every response names the node's version, so this costs
+    /// no request, and the ping that precedes a command finds it before the command changes anything.
+    fn check_node_version(&self, response: &hyper::Response<Incoming>) -> RequestResult<()> {
+        let server = response.headers().get(SERVER);
+        // Docker's daemon and proxies give other names.
+        let version = server.and_then(|server| server.to_str().ok()?.strip_prefix("skep/"));
+        let Some(version) = version.and_then(Version::parse) else {
+            return Ok(());
+        };
+        version.check_floor().map_err(|too_old| {
+            RequestError::local(format!(
+                "{} runs {too_old}: first upgrade its fleet to {floor}, with \"skep swarm upgrade\" \
+                 of skep {floor}",
+                self.host,
+                floor = Version::FLOOR
+            ))
+        })
     }
 
     async fn connect(&self) -> RequestResult<RequestSender<Body>> {
@@ -678,7 +695,12 @@ impl Response {
 /// Converts an error response. `host` and `path` are those of the request.
 fn response_error(status: StatusCode, body: &[u8], host: &Host, path: &str) -> RequestError {
     let text = String::from_utf8_lossy(body);
+    let route = path.split('?').next().unwrap_or(path);
     let message = match serde_json::from_slice(body) {
+        // Docker's routes keep Docker's wording.
+        Ok(ErrorResponse { message }) if message == NO_SUCH_ROUTE && route.contains("/skep/") => {
+            format!("{route}: {MISSING_ROUTE_ADVICE}")
+        }
         Ok(ErrorResponse { message }) if !message.is_empty() => message.trim().to_owned(),
         _ if text.trim().is_empty() => format!(
             "request returned {status} for API route and version {}, check if the server \
@@ -731,6 +753,50 @@ mod tests {
     fn versions_compare_by_number() {
         assert!(parse_version("1.9").unwrap() < parse_version("1.41").unwrap());
         assert_eq!(parse_version("x"), None);
+    }
+
+    /// A node that has only Docker's `/info`.
+    struct Versioned {
+        version: &'static str,
+    }
+
+    impl scripted::Script for Versioned {
+        fn answer(&mut self, request: &scripted::Request) -> scripted::Reply {
+            match request.path.as_str() {
+                "/info" => scripted::Reply::json(&()),
+                _ => scripted::Reply::error(404, NO_SUCH_ROUTE),
+            }
+        }
+
+        fn version(&self) -> &str {
+            self.version
+        }
+    }
+
+    #[test]
+    fn a_node_below_the_floor_gets_no_request() {
+        let node = scripted::ScriptedNode::start(Versioned { version: "0.4.0" });
+        for client in [node.client(), node.client().on_node(Some("pi2"))] {
+            let message = client.info().unwrap_err().message;
+            assert!(message.contains("runs skep 0.4.0"), "{message}");
+            assert!(message.contains("upgrade its fleet to 0.5.0"), "{message}");
+        }
+        assert!(node.requests().is_empty());
+
+        node.script().version = "0.5.0";
+        node.client().info().unwrap();
+        assert_eq!(node.requests().len(), 1);
+    }
+
+    #[test]
+    fn a_missing_route_of_skep_advises_an_upgrade() {
+        let node = scripted::ScriptedNode::start(Versioned { version: "0.5.0" });
+        let message = |path| node.client().get(path).unwrap_err().message;
+        assert_eq!(
+            message("/skep/v1/later?secret=1"),
+            format!("/v1.51/skep/v1/later: {MISSING_ROUTE_ADVICE}")
+        );
+        assert_eq!(message("/later"), NO_SUCH_ROUTE);
     }
 
     #[test]

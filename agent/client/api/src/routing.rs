@@ -137,16 +137,12 @@ impl Client {
 
     /// Checks that the chosen node answers. The error has no status, because a command would take
     /// that of an unknown node for an object that is already gone.
-    pub(crate) fn ping_node(&self, node: &str) -> RequestResult<hyper::Response<Incoming>> {
+    pub(crate) fn ping_node(&self) -> RequestResult<hyper::Response<Incoming>> {
         let path = format!("{}/_ping", self.routing.prefix());
         let response = self.send(Method::GET, &path, Vec::new(), empty_body());
         let response = Response::new(smol::block_on(response)?);
         match response.error_for_status(false, &self.host, &path) {
             Ok(response) => Ok(response.inner),
-            Err(error) if error.is_missing_route() => Err(RequestError::local(format!(
-                "{} cannot pass requests on to node {node}: it needs a newer skep",
-                self.host
-            ))),
             Err(error) => Err(RequestError::local(error.to_string())),
         }
     }

@@ -20,6 +20,11 @@ use std::time::Duration;
 /// A model of a node. Pings do not reach it.
 pub trait Script: Send + 'static {
     fn answer(&mut self, request: &Request) -> Reply;
+
+    /// Returns the version of skep that the node claims.
+    fn version(&self) -> &str {
+        skep_base::VERSION
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -155,8 +160,10 @@ impl<S: Script> Server<S> {
         let reply = self
             .reply_to(&request)
             .ok_or(io::ErrorKind::ConnectionReset)?;
+        let server = format!("skep/{} (linux)", lock(&self.script).version());
         hyper::Response::builder()
             .status(reply.status)
+            .header("server", server)
             .header("api-version", crate::newest_version())
             .body(reply.body.into())
             .map_err(io::Error::other)

@@ -162,13 +162,6 @@ impl Subject {
                 *status = next;
                 *answered = now();
             }
-            Err(error) if error.is_not_found() => {
-                return Err(Exit::failure(format!(
-                    "The {} waits, because a manager that is too old for it has become the \
-                         leader. Install the release there by hand.",
-                    self.noun
-                )));
-            }
             Err(error) if now() - *answered > OUTAGE_MAX => {
                 return Err(Exit::failure(format!(
                     "{error}\nThe {} may go on. If a node has another address now, follow it there with \"{}\".",
@@ -372,7 +365,6 @@ mod tests {
         for (states, error, expected) in [
             (vec![Running, Halted], 503, "The upgrade is halted"),
             (vec![Running], 503, "The upgrade may go on"),
-            (vec![Running], 404, "a manager that is too old"),
         ] {
             let message = follow(states, error).unwrap_err().message;
             assert!(message.contains(expected), "{message}");

@@ -11,12 +11,12 @@ use skep_types::volume::Location;
 
 /// The local volumes of all nodes.
 pub(crate) struct NodeVolumes {
-    pub(crate) locations: Vec<Location>,
+    locations: Vec<Location>,
     places: DataPlaces,
 }
 
 impl NodeVolumes {
-    /// Returns none where the leader does not list them, as with Docker or skep up to 0.2.0.
+    /// Returns none where the leader does not list them, as with Docker.
     pub(crate) fn get(client: &Client) -> RequestResult<Self> {
         let locations = match client.volume_locations() {
             Err(error) if error.is_not_found() => Vec::new(),

@@ -1,6 +1,5 @@
 //! Writes the user's file or directory as a tar archive, on any system.
-//!
-//! Invariant: holes are stored in the GNU format, because agents before 0.3.0 misread the PAX one.
+//! Holes are stored in the GNU format.
 
 use skep_tree::{Entry, Format, Kind, TarWriter, tar_path};
 use std::fs::{self, File};

@@ -2,9 +2,9 @@
 
 use crate::leader;
 use skep_client::Answer as _;
+use skep_client::Client;
 use skep_client::filters::Filters;
 use skep_client::wait::{self, Wait};
-use skep_client::{Client, RequestError};
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::prompt;
 use skep_console::text::printable;
@@ -19,16 +19,8 @@ const POLL: Duration = Duration::from_millis(50);
 /// The leader gives a point up after ten minutes.
 const POINT_WAIT: Duration = Duration::from_secs(660);
 
-fn explain(error: RequestError) -> Exit {
-    if error.is_missing_route() {
-        Exit::failure("this fleet has no restore points: upgrade this board and the leader")
-    } else {
-        error.into()
-    }
-}
-
 pub fn list(client: &Client, volume: &str) -> CliResult<PointList> {
-    client.restore_points(volume).map_err(explain)
+    Ok(client.restore_points(volume)?)
 }
 
 pub fn changed_at(point: &RestorePoint) -> String {
@@ -39,18 +31,9 @@ pub fn changed_at(point: &RestorePoint) -> String {
 pub fn verify(client: &Client, volume: &str) -> CliResult<Vec<String>> {
     exit::warn("Reading the restore points");
     let check = match client.verify_restore_points(volume) {
-        Err(error) if error.is_missing_route() => {
-            exit::warn("WARNING: the leader is too old to verify restore points: upgrade it");
-            return Ok(Vec::new());
-        }
         Err(error) => return Ok(vec![format!("the restore points were not read: {error}")]),
         Ok(check) => check,
     };
-    for hostname in &check.too_old {
-        exit::warn(&format!(
-            "WARNING: the skep of {hostname} is too old to verify its restore points: upgrade it"
-        ));
-    }
     if check.intact > 0 {
         exit::warn(&format!("Restore points that are intact: {}", check.intact));
     }
@@ -67,7 +50,7 @@ pub(crate) fn send(client: &Client, request: &Restore) -> CliResult<Restoring> {
                     wait.explain(&format!("Waiting: {MAKING_POINT}"));
                     Ok(None)
                 }
-                result => result.map(Some).map_err(explain),
+                result => Ok(Some(result?)),
             })?;
     outcome.or_fail(|| {
         format!("nothing was restored, because skep is still {MAKING_POINT}: see `skep volume ps`")
@@ -126,7 +109,7 @@ fn warn_of_other_users(client: &Client, stack: &str, planned: &Restoring) {
     }
 }
 
-/// Returns the paths and local volumes of a stack. An older leader may not know them.
+/// Returns the paths and local volumes of a stack.
 fn unreplicated_data(client: &Client, stack: &str) -> BTreeSet<String> {
     if stack.is_empty() {
         return BTreeSet::new();

@@ -8,7 +8,7 @@ use skep_console::text::printable;
 use skep_control::model::replication::WaysBack;
 use skep_control::model::stack::StackReport;
 use skep_deploy::rollout::Screen;
-use skep_deploy::stack::{explain_missing_history, wait_for_restarts};
+use skep_deploy::stack::wait_for_restarts;
 use skep_types::replication::Restore;
 use skep_types::timeline::{EntryKind, Timeline};
 
@@ -38,16 +38,7 @@ pub struct Rollback<'a> {
 }
 
 pub fn timeline(client: &Client, project: &str) -> CliResult<Timeline> {
-    client.stack_timeline(project).map_err(|error| {
-        if error.is_missing_route() {
-            Exit::failure(format!(
-                "this fleet is too old to list a project's past: upgrade it, or use `skep stack history \
-                 {project}` and `skep volume points VOLUME`"
-            ))
-        } else {
-            error.into()
-        }
-    })
+    Ok(client.stack_timeline(project)?)
 }
 
 impl Rollback<'_> {
@@ -133,9 +124,7 @@ impl Rollback<'_> {
 
     fn without_data(&self, client: &Client) -> CliResult<StackReport> {
         let name = self.ways_back.stack;
-        let before = client
-            .inspect_stack(name)
-            .map_err(explain_missing_history)?;
+        let before = client.inspect_stack(name)?;
         if before.services.is_empty() && self.ways_back.is_project {
             return Err(format!(
                 "project {name} has no services, and so no release to return to: for its data, {}",
@@ -143,9 +132,7 @@ impl Rollback<'_> {
             )
             .into());
         }
-        let report = client
-            .roll_back_stack(name, self.revision)
-            .map_err(explain_missing_history)?;
+        let report = client.roll_back_stack(name, self.revision)?;
         if before.has_restore_points {
             let ways_back = WaysBack {
                 stack: name,

@@ -52,13 +52,7 @@ fn find_holder(client: &Client, name: &str, options: HolderOptions<'_>) -> CliRe
     if name.is_empty() {
         return Err(Exit::failure("the volume's name is empty"));
     }
-    match client.volume_holder(name, options) {
-        Err(error) if error.is_missing_route() => Err(Exit::failure(format!(
-            "the daemon at {} is not skep, or too old to export or import volumes: upgrade it",
-            client.host()
-        ))),
-        found => Ok(found?),
-    }
+    Ok(client.volume_holder(name, options)?)
 }
 
 fn export_source(client: &Client, options: &ExportOptions<'_>) -> CliResult<Holder> {
@@ -77,7 +71,7 @@ fn export_source(client: &Client, options: &ExportOptions<'_>) -> CliResult<Hold
         ("", Some("")) => Err(Exit::failure("--at is empty: name a restore point")),
         ("", None) => {
             let replica = copies::replica_to_export(client, name, options.max_pause_ms.is_some());
-            // A replica of an older version cannot be exported.
+            // If the replica's node does not answer, the primary serves the export.
             replica
                 .and_then(|node| on(node.as_str()).ok())
                 .map_or_else(|| on(""), Ok)
@@ -189,13 +183,6 @@ pub fn import(
     is_quiet: bool,
 ) -> CliResult<Imported> {
     let holder = wait_until_unused(client, name, options)?;
-    if !options.moved.is_empty() && !holder.can_move {
-        return Err(format!(
-            "the skep of {} is too old for --move: upgrade it",
-            holder.hostname
-        )
-        .into());
-    }
     let mut meter = Meter::new(is_quiet);
     // On Windows, a pipe may have no metadata.
     meter.set("Sending", 0, file.metadata().map_or(0, |found| found.len()));

@@ -1,6 +1,5 @@
 //! Shows a deploy or a rollback on the terminal, up to the leader's verdict.
 
-use crate::stack::explain_missing_history;
 use skep_bundle::follower::Follower;
 use skep_bundle::route::{Events, output_of, warnings_of};
 use skep_client::Answer as _;
@@ -111,8 +110,7 @@ impl<'a> Screen<'a> {
     }
 
     pub fn show_report(&self, report: &StackReport) -> CliResult {
-        // A leader before 0.4.0 makes no plan.
-        let lines = if self.shows_plan && (self.uses_stderr || !report.changes.is_empty()) {
+        let lines = if self.shows_plan {
             crate::plan::lines(&report.changes, &self.restarted)
         } else {
             report.actions.clone()
@@ -310,7 +308,7 @@ fn look(client: &Client, stack: &str, follower: &mut Follower) -> Vec<DeployEven
         Ok(state) => follower.on_state(&state),
         Err(error) => {
             let may_pass = error.status.is_none_or(|status| status >= 500);
-            follower.on_error(&explain_missing_history(error).message, may_pass)
+            follower.on_error(&error.to_string(), may_pass)
         }
     }
 }

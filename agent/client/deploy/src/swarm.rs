@@ -61,16 +61,12 @@ pub fn found_swarm(client: &Client) -> CliResult<Vec<Node>> {
     nodes(client)
 }
 
-/// Returns the error for a daemon that lacks a route that `skep compose` needs.
-pub fn too_old(client: &Client) -> Exit {
-    if matches!(is_docker(client), Ok(true)) {
+/// Converts the error of one of skep's own routes, all of which Docker's daemon lacks.
+pub(crate) fn explain_docker(client: &Client, error: RequestError) -> Exit {
+    if error.is_not_found() && matches!(is_docker(client), Ok(true)) {
         return not_skep(client);
     }
-    Exit::failure(format!(
-        "{} is no skep node, or an older one than \"skep compose\" needs: upgrade it with \"skep \
-         swarm upgrade\"",
-        client.host()
-    ))
+    error.into()
 }
 
 /// Returns `None` if a request to the leader has failed because the node is in no swarm.

@@ -22,16 +22,12 @@ use std::rc::Rc;
 pub trait Fleet {
     /// Returns the platforms of its nodes, each once.
     fn node_platforms(&self) -> &[Platform];
-    /// Returns true if a deploy can name one of its images, and need not carry that image's documents.
-    fn takes_pins(&self) -> bool;
     /// Returns the digest with which the project runs an image of its files.
     fn running(&self, image: &str) -> Option<Digest>;
     /// Returns what these names mean in the swarm, for those that were ever loaded.
     fn latest_loads(&self, images: &[&String]) -> CliResult<BTreeMap<String, LatestLoad>>;
     /// It may lack some of the images that the project runs.
     fn releases(&self) -> &[Release];
-    /// Returns the source of the releases' documents.
-    fn release_source(&self) -> Rc<dyn Source>;
     /// Describes an image of the swarm, which the project need not run. Returns nothing if no node
     /// that is up has it.
     fn variants_of(&self, image: &str, digest: Digest) -> CliResult<Vec<ImageVariant>>;
@@ -192,7 +188,9 @@ pub fn choose(
             origin = chooser.built(image, Names::Results)?;
         }
         match origin {
-            Origin::Swarm(digest) => chooser.keep(&mut chosen, image, digest)?,
+            Origin::Swarm(digest) => {
+                chosen.pins.insert(image.clone(), digest);
+            }
             Origin::Build => chosen
                 .pins
                 .extend(fleet.running(image).map(|digest| (image.clone(), digest))),
@@ -510,11 +508,7 @@ impl Chooser<'_> {
         }
         // The releases may be incomplete. Docker's copy of the running image may have another digest,
         // under which it would replace the containers.
-        let Some(running) = self
-            .fleet
-            .running(image)
-            .filter(|_| self.fleet.takes_pins())
-        else {
+        let Some(running) = self.fleet.running(image) else {
             return Ok(None);
         };
         let deployed = self.fleet.variants_of(image, running)?;
@@ -526,7 +520,7 @@ impl Chooser<'_> {
         let is_tagged = |digest: &Digest| {
             let tagged = self.loads.get(image).map(|load| load.digest);
             // Otherwise the tag would go on meaning another image.
-            !self.fleet.takes_pins() || tagged == Some(*digest)
+            tagged == Some(*digest)
         };
         let same = self.same_release(image, &variants)?.filter(is_tagged);
         Ok(same.map_or(Origin::Docker(variants), Origin::Swarm))
@@ -562,27 +556,6 @@ impl Chooser<'_> {
             ))),
             Err(error) => Err(Exit::failure(format!("image {image}: {error}"))),
         }
-    }
-
-    /// A node before 0.4.0 needs the image's documents in the bundle.
-    fn keep(&self, chosen: &mut Chosen, image: &str, digest: Digest) -> CliResult {
-        if self.fleet.takes_pins() {
-            chosen.pins.insert(image.to_owned(), digest);
-            return Ok(());
-        }
-        let release = self
-            .fleet
-            .releases()
-            .iter()
-            .find(|release| release.digest == digest);
-        let release = release.ok_or_else(|| {
-            format!("no board that is up has the running image {image}: see \"skep status\"")
-        })?;
-        let mut source = Selected::empty(self.fleet.release_source());
-        source.offer(image, &release.name)?;
-        chosen.sent.push(image.to_owned());
-        chosen.sources.push(Box::new(source));
-        Ok(())
     }
 }
 

@@ -5,7 +5,7 @@ use crate::sharing::{OnConflict, change};
 use crate::{check, show_progress, spreadsheet};
 use skep_base::disk::Durability;
 use skep_base::provision::SITE_FILE;
-use skep_client::{Client, RequestError};
+use skep_client::Client;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_control::model::site::Enrolment;
 use skep_control::sites::{Protection, Roster, SERIALS_PER_KEY, Settings, check_name};
@@ -212,20 +212,12 @@ fn write_site(directory: &Directory, name: &str) -> CliResult {
     fs::remove_dir(&partial).map_err(failed("remove", &partial))
 }
 
-fn explain(error: RequestError) -> Exit {
-    if error.is_not_found() {
-        Exit::failure("this node or its leader is too old for sites: run `skep swarm upgrade`")
-    } else {
-        error.into()
-    }
-}
-
 /// Makes the swarm of `client` the site `name`.
 pub fn join(client: &Client, dir: &Path, name: &str) -> CliResult {
     let directory = Directory::open(dir)?;
     let enrolment = directory.enrolment(name)?;
     // With a wrong target, one shop would get another's values and secrets.
-    let status = client.site_status().map_err(explain)?;
+    let status = client.site_status()?;
     if !["", name].contains(&status.name.as_str()) {
         return Err(Exit::failure(format!(
             "the swarm at {} is the site {}: run \"skep sites leave\" first, or choose another swarm",
@@ -233,7 +225,7 @@ pub fn join(client: &Client, dir: &Path, name: &str) -> CliResult {
             status.name
         )));
     }
-    client.enrol_site(enrolment).map_err(explain)?;
+    client.enrol_site(enrolment)?;
     if status.name.is_empty() && directory.member(name)?.pin.protection != Protection::Enrolment {
         exit::warn(&format!(
             "Site {name} has had a rekey, so accept this fleet once it has reported: give what \"skep sites \
@@ -246,7 +238,7 @@ pub fn join(client: &Client, dir: &Path, name: &str) -> CliResult {
 
 /// Returns the fingerprint of the site that the fleet of `client` is.
 pub fn fingerprint(client: &Client) -> CliResult<String> {
-    let status = client.site_status().map_err(explain)?;
+    let status = client.site_status()?;
     let host = client.host();
     if status.name.is_empty() {
         Err(
@@ -266,5 +258,5 @@ pub fn fingerprint(client: &Client) -> CliResult<String> {
 
 /// Makes the swarm of `client` take no more orders.
 pub fn leave(client: &Client) -> CliResult {
-    client.leave_site().map_err(explain)
+    Ok(client.leave_site()?)
 }

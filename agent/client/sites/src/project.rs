@@ -20,7 +20,6 @@ use skep_types::bundle::LatestLoad;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
 use std::time::Duration;
 
 /// What a Raspberry Pi runs, for sites that have not reported yet.
@@ -92,10 +91,6 @@ impl Fleet for Sites {
         &self.platforms
     }
 
-    fn takes_pins(&self) -> bool {
-        false
-    }
-
     fn running(&self, _image: &str) -> Option<Digest> {
         None
     }
@@ -106,10 +101,6 @@ impl Fleet for Sites {
 
     fn releases(&self) -> &[images::Release] {
         &[]
-    }
-
-    fn release_source(&self) -> Rc<dyn Source> {
-        Rc::new(skep_images::bundle::ProjectImages::default())
     }
 
     fn variants_of(&self, _image: &str, _digest: Digest) -> CliResult<Vec<ImageVariant>> {

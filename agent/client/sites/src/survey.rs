@@ -193,7 +193,7 @@ impl<'a> Site<'a> {
                 " run `skep sites fingerprint` on its board, and give the result to `{accept}`"
             );
         }
-        // A released node reports its refusal of a deploy, with the remedy, only as a sentence.
+        // A node reports its refusal of a deploy, with the remedy, only as a sentence.
         if message.contains(" | skep ") {
             message += ". \"sites run\" takes no pipe, so run none of that through it: roll back, or use \
                 a VPN (docs/guides/repair-a-site.md)";

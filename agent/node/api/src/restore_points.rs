@@ -79,11 +79,6 @@ async fn verify_on_all_holders<B: Peers + Replicas>(node: &B, name: &str) -> Poi
         };
         let check = match checked {
             Ok(check) => check,
-            // Its replica has passed the comparison, which is all that its version promises.
-            Err(error) if error.message == "page not found" => {
-                whole.too_old.push(hostname);
-                continue;
-            }
             Err(error) => PointCheck {
                 failures: vec![format!("the restore points were not read: {error}")],
                 ..PointCheck::default()

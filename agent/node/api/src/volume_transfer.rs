@@ -47,7 +47,6 @@ async fn holder<B: Peers + Replicas + System + Volumes>(call: Call<B>) -> Result
             let checked = proxy::get_json::<B, Holder>(node, &contact, &uri, TIMEOUT).await;
             let checked = checked.map_err(|error| remote_error(node, name, &holder, error))?;
             holder.wait_reason = checked.wait_reason;
-            holder.can_move = checked.can_move;
         }
         None if is_import => match node.volume_import(name, force, None).await {
             Err(error) if error.kind == Kind::Unavailable => holder.wait_reason = error.message,
@@ -100,7 +99,7 @@ async fn export<B: Peers + Replicas + System + Volumes>(call: Call<B>) -> Result
     ))
 }
 
-/// It has a route of its own, because an older node would ignore a parameter and send the present.
+/// Exports a restore point.
 async fn export_point<B: Peers + Replicas + System + Volumes>(call: Call<B>) -> Result<Reply> {
     let point = call.query.text("at");
     if let (holder, Some(contact)) = find(&call).await? {
@@ -242,11 +241,7 @@ fn uri(name: &str, route: &str) -> String {
 }
 
 fn remote_error<B: Replicas>(node: &B, name: &str, holder: &Holder, error: Error) -> Error {
-    // Only the text tells a missing route from a missing volume.
     let error = match error.kind {
-        Kind::NotFound if error.message == "page not found" => {
-            Error::not_implemented("its skep is too old for this: upgrade it")
-        }
         Kind::Unavailable if node.replicated_volumes().contains_key(name) => {
             Error::unavailable(format!(
                 "{error}: try again, or first choose a copy with `skep volume promote {name} NODE`"

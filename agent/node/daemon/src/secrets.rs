@@ -21,7 +21,6 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 const FRAMING_BYTES_MAX: u64 = 64;
 
 /// The file, if the manager knows a task on the node that uses it, and whether it has been removed.
-/// Released agents neither send nor read the latter.
 type Response = (Option<FetchedFile>, bool);
 
 /// Fetches secrets and configs for this node's tasks, and serves them to other nodes.

@@ -13,18 +13,9 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 /// No identity's text is longer.
 const TEXT_BYTES_MAX: usize = 1024;
-
-static GIVES_ORIGINS: AtomicBool = AtomicBool::new(true);
-
-/// Makes this process leave data without an identity as it is. A binary on trial may give way to one
-/// that would copy the attribute into other data.
-pub fn give_no_origins() {
-    GIVES_ORIGINS.store(false, Ordering::Relaxed);
-}
 
 pub(crate) fn read(dir: &Path) -> Option<DataIdentity> {
     let mut text = [0; TEXT_BYTES_MAX];
@@ -51,8 +42,7 @@ fn random<const BYTES: usize>() -> io::Result<[u8; BYTES]> {
 
 fn new_identity() -> Option<DataIdentity> {
     let origin = u64::from_le_bytes(random().ok()?);
-    let is_allowed = GIVES_ORIGINS.load(Ordering::Relaxed);
-    is_allowed.then(|| DataIdentity::new(origin))
+    Some(DataIdentity::new(origin))
 }
 
 /// What this agent has seen of its data, for the leader. It reads a directory only when something

@@ -70,7 +70,6 @@ mod volumes;
 pub use cluster_requests::{CatalogUpdate, ClusterRequest, FetchEvent, FetchedFile, TaskOrder};
 pub use fs::ContainerFs;
 pub use id::random_id;
-pub use identity::give_no_origins;
 pub use io::exec::ExecSessions;
 pub use io::stats::StatsReader;
 pub use io::stdio::ContainerStdio;

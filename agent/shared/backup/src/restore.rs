@@ -10,7 +10,6 @@ use skep_types::backup::{
     BEGIN_PATH, CANCEL_PATH, FINISH_PATH, RESTORE_PATH, RestoreReport, RestoreSession, STAGE_PATH,
     VOLUME_LIST_BYTES_MAX,
 };
-use skep_types::bundle::Cause;
 use skep_types::image::ProgressMessage;
 use skep_units::percent_encode;
 use std::io::{self, BufRead as _, BufReader, Cursor, Read};
@@ -155,13 +154,7 @@ impl Restore<'_> {
         body: impl Read + Send + 'static,
     ) -> Result<T, String> {
         let response = self.node.post(uri, Box::new(body));
-        let response = response.map_err(|failure| match failure.cause {
-            Cause::Unsupported => format!(
-                "{}: this restore needs an admin's access to a newer skep: upgrade the node, or for one without volumes add --skip-volumes",
-                failure.message
-            ),
-            _ => failure.message,
-        })?;
+        let response = response.map_err(|failure| failure.message)?;
         serde_json::from_reader(BufReader::new(response.take(RESPONSE_BYTES_MAX)))
             .map_err(|error| format!("invalid response to a restore: {error}"))
     }

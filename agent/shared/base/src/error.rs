@@ -121,8 +121,8 @@ impl From<skep_control::engine::ApiError> for Error {
             Why::Conflict => Kind::Conflict,
             Why::Internal => Kind::Internal,
             Why::NotImplemented => Kind::NotImplemented,
-            Why::Unavailable | Why::NotLeader if error.is_no_leader() => Kind::NoLeader,
-            Why::Unavailable | Why::NotLeader => Kind::Unavailable,
+            Why::Unavailable => Kind::Unavailable,
+            Why::NotLeader | Why::NoLeader => Kind::NoLeader,
         };
         Self {
             kind,
@@ -134,12 +134,12 @@ impl From<skep_control::engine::ApiError> for Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_control::error::{ApiError, LOCKED, NO_LEADER, NOT_THE_LEADER};
+    use skep_control::error::{ApiError, LOCKED, NOT_THE_LEADER};
 
     #[test]
     fn only_a_missing_leader_becomes_no_leader() {
         let kind = |error: ApiError| Error::from(error).kind;
-        assert_eq!(kind(ApiError::unavailable(NO_LEADER)), Kind::NoLeader);
+        assert_eq!(kind(ApiError::no_leader()), Kind::NoLeader);
         assert_eq!(kind(ApiError::not_leader(NOT_THE_LEADER)), Kind::NoLeader);
         assert_eq!(kind(ApiError::unavailable(LOCKED)), Kind::Unavailable);
     }

@@ -1,8 +1,7 @@
 //! Records that no other node can restore, which are therefore stored twice: as `NAME` and
 //! `NAME.copy`. Reading one repairs either file from the other. Calls block on the disk.
 //!
-//! Invariant: `NAME` decides unless it is damaged, because released agents change and remove it
-//! without its copy.
+//! Invariant: `NAME` decides unless it is damaged, because it is written first.
 
 use crate::damage;
 use crate::disk::{self, Durability};
@@ -11,15 +10,6 @@ use serde::{Serialize, de::DeserializeOwned};
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
-
-static ADDS_COPIES: AtomicBool = AtomicBool::new(true);
-
-/// Makes this process keep only the copies that exist. A binary on trial may give way to one that
-/// knows no copies, and whose autolock would leave that of the node's key readable.
-pub fn add_no_copies() {
-    ADDS_COPIES.store(false, Ordering::Relaxed);
-}
 
 /// Returns the path of a record's copy.
 pub fn copy_path(path: &Path) -> PathBuf {
@@ -36,9 +26,6 @@ pub fn write<T: Serialize>(path: &Path, record: &T) -> Result<()> {
 }
 
 fn write_copy(copy: &Path, bytes: &[u8]) {
-    if !ADDS_COPIES.load(Ordering::Relaxed) && !copy.exists() {
-        return;
-    }
     match disk::write(copy, bytes, Durability::Synced) {
         Ok(()) => damage::resolve(copy, "it was copied again"),
         Err(error) => {

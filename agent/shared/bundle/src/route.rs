@@ -21,8 +21,6 @@ pub trait Transport {
 /// Returns why a request failed, by the status of its response if it had one.
 pub fn cause_of(status: Option<u16>) -> Cause {
     match status {
-        // A proxy in front of Docker forbids the routes that it does not know.
-        Some(403 | 404) => Cause::Unsupported,
         None | Some(500..) => Cause::Unavailable,
         Some(_) => Cause::Refused,
     }

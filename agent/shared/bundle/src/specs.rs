@@ -5,12 +5,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use skep_control::compose::{NewFile, Specs};
 use skep_control::labels::{self, Scope};
-use skep_control::model::{FileKind, STACK_LABEL, ServiceSpec, is_prefetched};
+use skep_control::model::{FileKind, ServiceSpec, is_prefetched};
 use skep_control::stack;
 use skep_types::secret;
-use skep_types::service::Service;
 use skep_types::stack::{DEPLOY_BYTES_MAX, Deploy};
-use skep_types::volume::Location;
 use std::collections::BTreeSet;
 
 /// Room in a deploy's request for each service's digest and platforms, in bytes.
@@ -103,21 +101,6 @@ pub fn check_external_network(name: &str, scope: Option<&str>) -> Result<(), Str
             "network {name:?} is declared as external, but could not be found. You need to create a swarm-scoped network before the stack is deployed: run {create}"
         )),
     }
-}
-
-/// Checks that no mount is parted from its data, for a leader that does not. Returns the warnings.
-pub fn guard_data(
-    stack: &str,
-    specs: &Specs,
-    services: &[Service],
-    volumes: &[Location],
-) -> Result<Vec<String>, String> {
-    let deployed = services.iter().map(|service| &service.spec);
-    let is_own = |spec: &&ServiceSpec| spec.labels.get(STACK_LABEL).is_some_and(|own| own == stack);
-    let deployed: Vec<_> = deployed.filter(is_own).collect();
-    let existing = volumes.iter().map(|volume| volume.name.as_str()).collect();
-    stack::check_before_older_leader(stack, &deployed, &specs.services, &existing)
-        .map_err(|why| format!("stack {stack} is refused, and nothing was changed: {why}"))
 }
 
 /// An image that nodes must have before the stack is deployed.

@@ -3,9 +3,7 @@
 use crate::protocol::{self, ALPN, CID_PREFIX, Greeting, KeyPossession, OPEN};
 use crate::{KeyFile, Stream, socket, trust};
 use quinn::crypto::rustls::QuicClientConfig;
-use quinn::{
-    ClientConfig, Connection, ConnectionError, ConnectionId, Endpoint, TransportErrorCode,
-};
+use quinn::{ClientConfig, Connection, ConnectionError, ConnectionId, Endpoint};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use skep_ca::Certificate;
@@ -17,8 +15,6 @@ use std::time::{Duration, Instant};
 /// More than the swarm's quota for cross-signed certificates.
 const GREETING_BYTES_MAX: usize = 64 << 10;
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
-/// The TLS alert of a server that does not know [`ALPN`].
-const NO_APPLICATION_PROTOCOL: u8 = 120;
 pub(crate) const SILENT: &str = "no answer";
 
 /// A connection to a manager of the key's CA.
@@ -90,12 +86,8 @@ pub(crate) async fn dial(
 
 /// Quotes nothing of the peer, which is not authenticated.
 fn explain(error: ConnectionError) -> io::Error {
-    let unknown_protocol = TransportErrorCode::crypto(NO_APPLICATION_PROTOCOL);
     io::Error::other(match error {
         ConnectionError::TimedOut => SILENT,
-        ConnectionError::ConnectionClosed(close) if close.error_code == unknown_protocol => {
-            "an older skep, which takes no access keys"
-        }
         _ => "not a manager, or not ready",
     })
 }

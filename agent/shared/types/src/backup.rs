@@ -77,8 +77,8 @@ pub struct Position {
     pub is_manager: bool,
     /// The leader that the node knows.
     pub leader: Option<Contact>,
-    /// The node's copies of replicated volumes. Older versions do not tell.
-    pub copies: Option<BTreeMap<String, HeldCopy>>,
+    /// The node's copies of replicated volumes.
+    pub copies: BTreeMap<String, HeldCopy>,
 }
 
 /// How long ago the swarm was backed up, by the leader's clock. `None` means never.
@@ -106,13 +106,11 @@ pub struct Inventory {
     pub missing: Vec<MissingVolume>,
     /// The hostnames of the nodes that are not down, and did not list their volumes.
     pub unlisted: Vec<String>,
-    /// The texts of `omissions`, as they were sent before 0.5.0.
-    pub notes: Vec<String>,
-    /// `None` from a manager before 0.5.0.
-    pub omissions: Option<Vec<Omission>>,
+    pub omissions: Vec<Omission>,
     /// A sentence about each large volume or path.
     pub sizes: Vec<String>,
-    /// The backup has the paths that services bind too. A manager before 0.4.0 leaves them out.
+    /// Always true: the backup has the paths that services bind too. A client of 0.5.0 copies this into
+    /// the backup.
     pub has_paths: bool,
 }
 
@@ -143,9 +141,9 @@ pub struct ListedVolume {
     pub doubts: Vec<String>,
     /// The node has only a replica, which its export route serves.
     pub is_replica: bool,
-    /// `None` for a single file, a read-only source, a replica, and a node before 0.5.0.
+    /// `None` for a single file, a read-only source, and a replica.
     pub copy: Option<DataCopy>,
-    /// `None` for a replica, and a node before 0.5.0.
+    /// `None` for a replica.
     pub size: Option<Measured>,
 }
 

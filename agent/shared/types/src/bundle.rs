@@ -84,8 +84,7 @@ pub enum BundleOrigin {
     File,
     /// `skep up` has just made it. It never was a file, so it needs no signature.
     Project,
-    /// The same for `skep compose`. A node before 0.4.0 refuses it, where it would ignore the
-    /// [`ProjectDeploy`].
+    /// The same for `skep compose`.
     Compose,
     /// A stick, a directory or a card.
     Unattended,
@@ -163,8 +162,9 @@ pub struct Failure {
 pub enum Cause {
     /// The secrets need a passphrase that the request lacks. Nothing was changed.
     Passphrase,
-    /// The swarm's version, or the size of the stack, does not allow this route.
-    Unsupported,
+    /// The stack is too large for one request to the leader. Nothing was changed.
+    #[serde(rename = "unsupported")]
+    Oversize,
     /// A node or a link failed, so the same request may succeed later.
     Unavailable,
     /// The revision was accepted, and did not come to run.

@@ -21,17 +21,15 @@ pub struct Conditions {
     pub conditions: Vec<Condition>,
     /// No leader has judged the services, volumes and images.
     pub is_partial: bool,
-    /// The kinds that the judge looks for. A node before 0.5.0 leaves them out, also when it only
-    /// passes the leader's answer on.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub kinds: Option<Vec<Kind>>,
+    /// The kinds that the judge looks for.
+    pub kinds: Vec<Kind>,
     pub webhook: Option<Receiver>,
     pub heartbeat: Option<Receiver>,
     /// The alerts that the webhook has yet to accept.
     pub queued: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub counts: Option<TaskCounts>,
-    /// The role of the request's access key, if it has one. A node before 0.4.0 leaves it out.
+    /// The role of the request's access key, if it has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key_role: Option<Role>,
 }
@@ -49,11 +47,7 @@ pub struct Receiver {
 impl Conditions {
     /// Returns true if the list would have the conditions of this kind.
     pub fn judges(&self, kind: Kind) -> bool {
-        let is_known = match &self.kinds {
-            Some(kinds) => kinds.contains(&kind),
-            None => Kind::of_0_4().any(|released| released == kind),
-        };
-        is_known && !(self.is_partial && kind.needs_leader())
+        self.kinds.contains(&kind) && !(self.is_partial && kind.needs_leader())
     }
 
     /// Says what the list lacks, and why the owner may not be told of it.
@@ -67,7 +61,7 @@ impl Conditions {
                 error.as_ref()?
             ))
         });
-        let partial = "services, volumes and images are not judged: the leader is lost or too old";
+        let partial = "services, volumes and images are not judged: the leader is lost";
         failures
             .chain(self.is_partial.then(|| partial.to_owned()))
             .collect()

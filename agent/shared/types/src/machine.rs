@@ -116,9 +116,8 @@ pub struct NodeReport {
     pub machine: Machine,
     /// As in `/info`.
     pub warnings: Vec<String>,
-    /// The same with their topics. A node before 0.5.0 leaves them out.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub agent_warnings: Option<Vec<crate::condition::AgentWarning>>,
+    /// The same with their topics.
+    pub agent_warnings: Vec<crate::condition::AgentWarning>,
     pub system_time: WallTime,
     /// The node's latest local events, oldest first.
     pub events: Vec<Event>,

@@ -53,7 +53,7 @@ pub struct TaskSummary {
     pub up_to_date: bool,
     /// When it entered its state, in nanoseconds since 1970.
     pub time_nano: i64,
-    /// The ports that it publishes on its own node. A leader before 0.4.0 leaves them out.
+    /// The ports that it publishes on its own node.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<Port>,
 }

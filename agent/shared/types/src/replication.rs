@@ -58,8 +58,6 @@ pub struct PointCheck {
     pub intact: usize,
     /// A sentence about each point that is damaged, and each node that could not read its points.
     pub failures: Vec<String>,
-    /// The host names of the nodes whose skep is too old to read its points.
-    pub too_old: Vec<String>,
 }
 
 /// Names a volume and a point, or else a stack, and optionally a revision and a point.

@@ -2,6 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
+/// Docker's message, with status 404, for a path that is no route. A missing object has the same status.
+pub const NO_SUCH_ROUTE: &str = "page not found";
+/// What [`NO_SUCH_ROUTE`] means for one of skep's own routes. No feature has a fallback for such a node.
+pub const MISSING_ROUTE_ADVICE: &str = "the node that must answer lacks this route, so it runs an older skep or none: upgrade it with \"skep swarm upgrade\"";
+
 /// `PREFIX/NODE/PATH` is `PATH` on that node. A manager passes the request on, within its caller's
 /// role. A route that is about the swarm, and not about one node, is served as without the prefix.
 pub const ON_NODE_PREFIX: &str = "/skep/v1/on";

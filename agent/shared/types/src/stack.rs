@@ -12,10 +12,6 @@ use std::collections::BTreeMap;
 pub const DEPLOY_BYTES_MAX: usize = 4 << 20;
 /// Takes [`SealedSecrets`], and succeeds if the swarm's passphrase decrypts them.
 pub const CHECK_SECRETS_PATH: &str = "/skep/v1/bundles/secrets/check";
-/// Loads a signed bundle's images on the leader, for any worker.
-pub const RELAY_IMAGES_PATH: &str = "/skep/v1/bundles/relay/images";
-/// Takes a [`RelayedBundle`], for any worker, and returns a [`RelayOutcome`] when the rollout ends.
-pub const RELAY_DEPLOY_PATH: &str = "/skep/v1/bundles/relay/deploy";
 /// Tells any worker whether the config `name`, which records a deployed bundle, exists.
 pub const MARKER_PATH: &str = "/skep/v1/bundles/marker";
 /// Name prefix of those configs. Part of a digest follows it.
@@ -55,9 +51,9 @@ pub struct Stack {
     pub services: BTreeMap<String, ServiceProgress>,
     /// A command or another client has changed its tasks since the current revision.
     pub is_changed_by_hand: bool,
-    /// The leader refuses a deploy that would part a mount from its data. Older ones do not.
+    /// Always true. Without it, a client or a node of 0.5.0 guards the data in the leader's place.
     pub guards_data: bool,
-    /// The leader deploys parts of a project, and knows stopped services and one-offs.
+    /// Always true. Without it, a client or a node of 0.5.0 refuses `skep compose`.
     pub knows_compose: bool,
     /// It is a Compose project, so messages advise the verbs of `compose`.
     pub is_project: bool,
@@ -67,15 +63,13 @@ pub struct Stack {
     pub has_restore_points: bool,
     /// A sentence about each volume that has got no restore point before the current revision.
     pub missed_points: Vec<String>,
-    /// The images that the fleet watches for newer ones. Only with `updates=1`, and from a leader of
-    /// 0.5.0 or later.
+    /// The images that the fleet watches for newer ones. Only with `updates=1`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub updates: Option<Vec<ImageStatus>>,
-    /// What each revision has changed. Only with `changes=1`, and from a leader of 0.4.0 or later.
+    /// What each revision has changed. Only with `changes=1`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub changes: Option<Vec<RevisionChanges>>,
-    /// Where the project was on the computer that last deployed it. Only with `directory=1`, and from
-    /// a leader of 0.5.0 or later.
+    /// Where the project was on the computer that last deployed it. Only with `directory=1`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub directory: Option<String>,
 }
@@ -87,22 +81,4 @@ impl Stack {
             is_project: self.is_project,
         }
     }
-}
-
-/// A signed bundle whose images the leader has.
-#[derive(Clone, Default, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct RelayedBundle {
-    pub file_name: String,
-    /// The bundle without its layers, in base64.
-    pub bundle: String,
-    pub passphrase: Option<String>,
-}
-
-/// The lines that `bundle deploy` would have printed.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct RelayOutcome {
-    pub deployed: bool,
-    pub output: String,
 }

@@ -152,8 +152,7 @@ pub struct Info {
     pub system_time: String,
     #[serde(serialize_with = "null_if_empty")]
     pub warnings: Vec<String>,
-    /// The same with their topics, if the request has `topics=1`. Docker and nodes before 0.5.0
-    /// leave them out.
+    /// The same with their topics, if the request has `topics=1`. Docker leaves them out.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agent_warnings: Option<Vec<crate::condition::AgentWarning>>,
 }

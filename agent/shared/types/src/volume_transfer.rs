@@ -19,7 +19,7 @@ pub struct Holder {
     pub warnings: Vec<String>,
     /// If not empty, why an import cannot begin yet. Ask again.
     pub wait_reason: String,
-    /// The node's `import` takes the parameter `move`.
+    /// Always true. Without it, a client of 0.5.0 refuses `volume import --move`.
     pub can_move: bool,
 }
 

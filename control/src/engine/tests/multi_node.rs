@@ -259,7 +259,7 @@ fn without_a_quorum_requests_fail_and_a_survivor_can_force_a_new_cluster() {
     assert_eq!(net.leaders(), [0; 0]);
     for number in [3, 4] {
         let error = net.request_at(number, Request::Barrier).unwrap_err();
-        assert_eq!(error.kind, Kind::Unavailable);
+        assert_eq!(error.kind, Kind::NoLeader);
         let expected =
             "The swarm does not have a leader. It's possible that too few managers are online.";
         assert!(error.message.starts_with(expected), "{}", error.message);
@@ -350,7 +350,7 @@ fn a_leader_that_is_cut_off_confirms_no_read() {
         "as far as it knows"
     );
     let error = net.request_at(old, Request::Barrier).unwrap_err();
-    assert_eq!(error.kind, Kind::Unavailable);
+    assert_eq!(error.kind, Kind::NoLeader);
     net.run(3_000);
     assert_ne!(net.leader(), old);
     assert_eq!(net.request(Request::Barrier), Ok(RequestReply::Done));

@@ -1,6 +1,6 @@
 //! Tests of the stored upgrade, and of the signal that a node in its trial has rejoined.
 
-use super::net::{SimNetwork, id};
+use super::net::{SimNetwork, addr, id};
 use super::*;
 use crate::request::UpgradeRequest;
 
@@ -65,6 +65,48 @@ fn an_upgrade_is_validated_hidden_and_resumed_under_a_new_id() {
         assert_eq!(after.nodes[&id(2)], expected);
         assert_ne!(after.id, before.id);
     }
+}
+
+fn description_of_version(version: &str) -> NodeDescription {
+    let mut description = description();
+    description.engine.engine_version = version.into();
+    description
+}
+
+#[test]
+fn a_node_below_the_floor_cannot_join() {
+    let mut node = TestNode::new();
+    node.request(Request::SwarmInit(Box::default())).unwrap();
+    let token = node.engine.state.cluster().unwrap().worker_token.clone();
+    let mut join = |version| {
+        node.request(Request::NodeJoin(Box::new(NodeJoin {
+            token: Some(token.clone()),
+            node: id(2),
+            addr: addr(&id(2)),
+            description: description_of_version(version),
+            availability: Availability::Active,
+            wants: NodeRole::Worker,
+        })))
+    };
+    let refusal = join("0.4.0").unwrap_err().message;
+    assert!(refusal.starts_with("node pi runs skep 0.4.0"), "{refusal}");
+    assert!(refusal.contains("install a newer skep"), "{refusal}");
+    join("0.5.0").unwrap();
+}
+
+#[test]
+fn a_member_below_the_floor_keeps_an_upgrade_from_starting() {
+    let mut net = SimNetwork::cluster(1, 1);
+    let mut start_beside = |version| {
+        let description = description_of_version(version);
+        net.node(2).input(Input::Describe(description));
+        net.run(3_000);
+        net.change_upgrade(UpgradeRequest::Start(spec(&["arm64"])))
+    };
+    let refusal = start_beside("0.4.0");
+    assert!(refusal.starts_with("node pi runs skep 0.4.0"), "{refusal}");
+    assert!(refusal.contains("skep node rm"), "{refusal}");
+    assert_eq!(start_beside("0.5.0"), "");
 }
 
 #[test]

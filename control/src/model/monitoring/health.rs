@@ -4,7 +4,6 @@ pub use super::agent_warning::{AgentFaults, AgentWarning, Topic};
 use crate::model::*;
 
 /// What is wrong. Causes come before their usual effects.
-// Programs may have cast the released kinds to numbers, so later kinds get the numbers above them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Kind {
@@ -25,7 +24,7 @@ pub enum Kind {
     LastImageCopy,
     /// Only `alert test` sends it.
     Test,
-    VolumeDamaged = 17,
+    VolumeDamaged,
     VolumeAtRisk,
     DataLeftBehind,
     BackupOverdue,
@@ -60,12 +59,12 @@ pub enum Kind {
     /// A kind of a later version.
     #[default]
     #[serde(other)]
-    Other = 16,
+    Other,
 }
 
 impl Kind {
-    /// The kinds that 0.2.0 finds. Its length is part of its type: see [`Self::every`].
-    pub const ALL: [Self; 15] = [
+    /// Every kind that a swarm finds in itself.
+    pub const ALL: [Self; 42] = [
         Self::NoQuorum,
         Self::NodeDown,
         Self::DiskReadOnly,
@@ -81,46 +80,34 @@ impl Kind {
         Self::VolumeLagging,
         Self::VolumeDiverged,
         Self::LastImageCopy,
+        Self::VolumeDamaged,
+        Self::VolumeAtRisk,
+        Self::DataLeftBehind,
+        Self::BackupOverdue,
+        Self::KeysExposed,
+        Self::RotationStalled,
+        Self::NodesApart,
+        Self::UpgradeHalted,
+        Self::OsUpdateHalted,
+        Self::NodeImpaired,
+        Self::FileDamaged,
+        Self::NetworkFault,
+        Self::ProvisioningFailed,
+        Self::ManagerUnresolved,
+        Self::UplinkFault,
+        Self::ChannelUnreachable,
+        Self::CredentialPacked,
+        Self::RouteUnserved,
+        Self::LabelIgnored,
+        Self::DataDiskFailed,
+        Self::DataReplaced,
+        Self::RestoreUnfinished,
+        Self::NightlyBackupFailed,
+        Self::NightlyBackupPaused,
+        Self::BootLoop,
+        Self::ImageOutdated,
+        Self::UpdateStalled,
     ];
-
-    /// Returns every kind that this version finds.
-    pub fn every() -> impl Iterator<Item = Self> {
-        Self::of_0_4().chain([
-            Self::UpgradeHalted,
-            Self::OsUpdateHalted,
-            Self::NodeImpaired,
-            Self::FileDamaged,
-            Self::NetworkFault,
-            Self::ProvisioningFailed,
-            Self::ManagerUnresolved,
-            Self::UplinkFault,
-            Self::ChannelUnreachable,
-            Self::CredentialPacked,
-            Self::RouteUnserved,
-            Self::LabelIgnored,
-            Self::DataDiskFailed,
-            Self::DataReplaced,
-            Self::RestoreUnfinished,
-            Self::NightlyBackupFailed,
-            Self::NightlyBackupPaused,
-            Self::BootLoop,
-            Self::ImageOutdated,
-            Self::UpdateStalled,
-        ])
-    }
-
-    /// Returns the kinds that 0.4.0 finds. Later leaders say which ones they find.
-    pub fn of_0_4() -> impl Iterator<Item = Self> {
-        Self::ALL.into_iter().chain([
-            Self::VolumeDamaged,
-            Self::VolumeAtRisk,
-            Self::DataLeftBehind,
-            Self::BackupOverdue,
-            Self::KeysExposed,
-            Self::RotationStalled,
-            Self::NodesApart,
-        ])
-    }
 
     /// Returns whether only the leader can judge it.
     pub fn needs_leader(self) -> bool {

@@ -1,7 +1,6 @@
 //! *Project mounts*: the mounts of files that have travelled from a stack's project directory.
 //!
-//! In a spec, one is a volume mount with a driver of its own. A released node lacks that driver, and
-//! so rejects the task instead of starting it on an empty directory.
+//! In a spec, one is a volume mount with a driver of its own.
 
 use crate::model::*;
 

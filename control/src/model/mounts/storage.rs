@@ -57,11 +57,11 @@ pub struct NodeStorage {
     pub paths: PathInventory,
     /// Its copies of replicated volumes. `None` until it has read them.
     pub copies: Option<replication::CopyReports>,
-    /// `None` from a version without restore points. In a report, it follows the other fields.
+    /// `None` until the node has read its restore points. In a report, it follows the other fields.
     #[doc(hidden)]
     #[serde(skip)]
     pub notes: Option<replication::StorageNotes>,
-    /// `None` from a version before 0.5.0. In a report, it follows the notes.
+    /// `None` until the node has looked at its data. In a report, it follows the notes.
     #[serde(skip)]
     pub(crate) data: Option<data_report::DataReport>,
 }

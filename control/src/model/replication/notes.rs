@@ -13,8 +13,8 @@ pub struct StorageNotes {
     pub is_disk_hung: bool,
     /// By the volume's name.
     pub volumes: BTreeMap<String, VolumeNotes>,
-    /// The node is of 0.4.0 or later. It checks an adoption first, keeps points of its own
-    /// primaries, and takes points over from another node.
+    /// Always true. Without it, a leader of 0.5.0 has this node check no adoption and keep no points of
+    /// its own primaries.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub guards_data: bool,
 }

@@ -22,12 +22,18 @@ pub(crate) fn compare(old: &Revision, new: &Revision) -> Difference {
             PID_LABEL,
             IPC_LABEL,
             NETWORK_MODE_LABEL,
-            COMPOSE_LABEL,
-            STORE_LABEL,
         ];
         let values = labels.map(|label| rev.service_labels.get(label).cloned());
         let keeps_volumes = replication::keeps_volumes(&rev.service_labels);
-        (values, is_privileged(&rev.service_labels), keeps_volumes)
+        // Another spelling of the same value replaces no container.
+        let switches =
+            [COMPOSE_LABEL, STORE_LABEL].map(|label| label_bool(&rev.service_labels, label));
+        (
+            values,
+            switches,
+            is_privileged(&rev.service_labels),
+            keeps_volumes,
+        )
     };
     let start_rules = |rev: &Revision| {
         let starts_offline = label_bool(&rev.service_labels, OFFLINE_START_LABEL);

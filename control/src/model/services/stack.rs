@@ -109,7 +109,7 @@ pub struct StackReport {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub urgent_warnings: Vec<String>,
-    /// The plan of a deploy. A leader before 0.4.0 makes none.
+    /// The plan of a deploy.
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<ServiceChange>,

@@ -162,8 +162,8 @@ pub struct HeldCopy {
 /// A node that answers before a restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Survivor {
-    /// By the volume's name. `None` if the node's version does not tell.
-    pub copies: Option<BTreeMap<String, HeldCopy>>,
+    /// By the volume's name.
+    pub copies: BTreeMap<String, HeldCopy>,
 }
 
 /// What a restore does with the volumes of a backup.

@@ -103,6 +103,14 @@ pub struct NodeDescription {
     pub tls: TlsDescription,
 }
 
+impl NodeDescription {
+    /// Refuses a node whose version is below the floor. A custom build may name none.
+    pub(crate) fn check_floor(&self) -> Result<(), skep_units::TooOld> {
+        let version = skep_units::Version::parse(&self.engine.engine_version);
+        version.map_or(Ok(()), skep_units::Version::check_floor)
+    }
+}
+
 /// Returns a name that a node has chosen, with `_` for each character that a terminal would obey or
 /// that would break a line or its direction.
 pub fn clean_name(name: &str) -> String {

@@ -13,13 +13,6 @@ use crate::plan::addresses::is_trial;
 use crate::plan::scheduler::node_usage::keeps_failing;
 use crate::plan::*;
 
-/// Returns true if a stop-first successor may wait beside a live task. A manager of a version up to
-/// 0.2.0 would start both if it became the leader.
-pub(super) fn prepares_first(input: PlanInput<'_>) -> bool {
-    let mut managers = input.state.nodes_managing();
-    !managers.any(|node| input.reaches.is_older_version(&node.id))
-}
-
 /// Returns false if the task is known not to serve, now or after its next restart.
 fn may_work(input: PlanInput<'_>, task: &Assignment) -> bool {
     let works = |it: &Observed| {
@@ -83,7 +76,6 @@ pub(super) fn begin(
             }
         }
     }
-    let kept = kept.filter(|_| desired == TaskState::Running || prepares_first(input));
     for task in slot
         .live
         .iter()
@@ -179,7 +171,7 @@ pub(super) fn plan(pass: &mut PlanPass<'_>, service: &Service, slots: &Slots<'_>
                 && budget > 0;
             budget -= usize::from(may_stop);
             // As in Swarm, a drain empties its node also when no other node fits.
-            may_stop || !prepares_first(input) || input.is_draining(old) && new.node.is_none()
+            may_stop || input.is_draining(old) && new.node.is_none()
         } else {
             let wait_nanos = if gate == Gate::Open {
                 0

@@ -204,7 +204,6 @@ impl Progress {
         let mut progress = Self::default();
         let input = pass.input;
         let mut comparer = RevisionComparer::default();
-        let prepares_first = handover::prepares_first(input);
         for slot in slots.values() {
             let is_new = |task: &&&Assignment| {
                 task.by_update && comparer.matches(input.state, service, task)
@@ -213,7 +212,6 @@ impl Progress {
                 continue;
             };
             let is_idle = assignment.node.is_none()
-                && prepares_first
                 && !slot
                     .live
                     .iter()

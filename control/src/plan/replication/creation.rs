@@ -122,16 +122,6 @@ pub(super) fn first_record(
     });
     let holder = holders.max_by_key(|it| (is_used(it), it.id == preferred.id));
     let node = holder.unwrap_or(preferred);
-    if let Some(old) = state
-        .nodes_managing()
-        .chain([node])
-        .find(|it| input.reaches.is_older_version(&it.id))
-    {
-        return Err(format!(
-            "the skep of {} is too old for the replicated volume {name}: upgrade it",
-            old.display_name()
-        ));
-    }
     let mut record = ReplicatedVolume {
         options,
         labels,
@@ -169,9 +159,7 @@ pub(super) fn all_have_reported(input: PlanInput<'_>, name: &str) -> Result<(), 
         let is_deleting = removed
             .as_ref()
             .is_some_and(|it| holds(input, &node.id, name, it));
-        input.reaches.of(&node.id) != NodeLiveness::Down
-            && !input.reaches.is_older_version(&node.id)
-            && (!input.is_up(&node.id) || is_deleting)
+        input.reaches.of(&node.id) != NodeLiveness::Down && (!input.is_up(&node.id) || is_deleting)
     };
     state.nodes().find(is_awaited).map_or(Ok(()), |node| {
         Err(format!(

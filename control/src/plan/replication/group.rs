@@ -240,9 +240,7 @@ impl<'a> Group<'a> {
     pub(super) fn obstacle(&self, pass: &mut PlanPass<'_>, node: &Node) -> Option<String> {
         let input = pass.input;
         let host = node.display_name();
-        if input.reaches.is_older_version(&node.id) {
-            return Some(format!("the skep of {host} is too old: upgrade it"));
-        } else if !input.is_up(&node.id) {
+        if !input.is_up(&node.id) {
             return Some(format!("{host} is not reachable"));
         } else if !node.takes_tasks() {
             return Some(format!(

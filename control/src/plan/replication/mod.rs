@@ -71,13 +71,9 @@ impl<'a> PlanInput<'a> {
         self.reaches.storage(node)?.copies.as_ref()?.get(volume)
     }
 
-    /// Returns `None` if the node's version has no restore points, or it has not reported yet.
+    /// Returns `None` if the node has not reported yet.
     fn notes(&self, node: &NodeId) -> Option<&'a StorageNotes> {
         self.reaches.storage(node)?.notes.as_ref()
-    }
-
-    fn guards_data(&self, node: &NodeId) -> bool {
-        self.notes(node).is_some_and(|notes| notes.guards_data)
     }
 
     fn point_count(&self, node: &NodeId, volume: &str) -> usize {

@@ -10,11 +10,9 @@ use crate::model::replication::{
     OrderProgress, OrderStage, PointLabel, RestoreOutcome, RestoreRequest,
 };
 
-/// How long a release waits for its point, in milliseconds. The primary's node gives up earlier.
-const RELEASE_WAIT_MS: u64 = 60_000;
-/// The same for a node that may have to copy the whole volume for a point of its own. The tasks of
-/// the running release go on meanwhile.
-const OWN_POINT_WAIT_MS: u64 = 600_000;
+/// How long a release waits for its point, in milliseconds. The primary's node may have to copy the
+/// whole volume for a point of its own. The tasks of the running release go on meanwhile.
+const RELEASE_WAIT_MS: u64 = 600_000;
 
 pub(super) fn open(state: &State) -> impl Iterator<Item = PointOrder> {
     state.records::<PointOrder>().map(|(_, order)| order)
@@ -84,9 +82,13 @@ pub(crate) fn order_restore(
                 input.node_name(&source.holder)
             )),
             None => tasks::unavailable(input, name, &record).or_else(|| {
-                let is_old = input.notes(&record.primary).is_none();
-                is_old
-                    .then(|| format!("the skep of {} is too old: upgrade it", record.primary_name))
+                let has_reported = input.notes(&record.primary).is_some();
+                (!has_reported).then(|| {
+                    format!(
+                        "{} has not reported its restore points yet",
+                        record.primary_name
+                    )
+                })
             }),
         };
         if let Some(obstacle) = obstacle {
@@ -160,7 +162,7 @@ pub(super) fn advance(input: PlanInput<'_>, timers: &mut Timers) -> Vec<Change> 
         }
         let since = *timers.orders.entry(order.id).or_insert(input.now);
         let is_late =
-            !order.is_restore() && timers.has_passed(input.now, since.plus(wait_ms(input, &order)));
+            !order.is_restore() && timers.has_passed(input.now, since.plus(RELEASE_WAIT_MS));
         let results = order
             .volumes
             .keys()
@@ -196,19 +198,6 @@ pub(super) fn advance(input: PlanInput<'_>, timers: &mut Timers) -> Vec<Change> 
         }
     }
     changes
-}
-
-/// Returns how long a release waits for its point, in milliseconds.
-fn wait_ms(input: PlanInput<'_>, order: &PointOrder) -> u64 {
-    let mut records = order
-        .volumes
-        .keys()
-        .filter_map(|name| input.state.replicated_volume(name));
-    if records.all(|record| input.guards_data(&record.primary)) {
-        OWN_POINT_WAIT_MS
-    } else {
-        RELEASE_WAIT_MS
-    }
 }
 
 /// Returns the changes that follow the last stage of a rollback with data.
@@ -290,13 +279,12 @@ fn result(input: PlanInput<'_>, order: &PointOrder, name: &str) -> Option<OrderP
     let is_awaited = order.is_rollback_due && order.stage == OrderStage::Applying;
     let is_gone = input.reaches.of(&record.primary) == NodeLiveness::Down && !is_awaited
         || input.state.node(&record.primary).is_none();
-    let is_old = input.is_up(&record.primary) && input.notes(&record.primary).is_none();
     let is_hung = input
         .notes(&record.primary)
         .is_some_and(|notes| notes.is_disk_hung);
     progress.or_else(|| {
         let host = &record.primary_name;
-        (is_gone || is_old || is_hung).then(|| {
+        (is_gone || is_hung).then(|| {
             failed(format!(
                 "{host} has failed meanwhile: check the volume's files when it is back"
             ))

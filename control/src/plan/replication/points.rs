@@ -132,7 +132,6 @@ fn handover(
     };
     let can_give = |node: &NodeId| {
         is_drained(node)
-            && input.guards_data(node)
             && input.point_count(node, name) > 0
             && record.nodes().all(|listed| listed != node)
     };
@@ -140,7 +139,7 @@ fn handover(
         let may_hold = state
             .node(node)
             .is_some_and(|node| group.may_hold(state, node));
-        may_hold && input.is_up(node) && input.guards_data(node) && !is_drained(node)
+        may_hold && input.is_up(node) && input.notes(node).is_some() && !is_drained(node)
     };
     if let Some(known) = known.filter(|known| can_give(&known.from) && can_take(&known.to)) {
         return Some(known);
@@ -223,13 +222,14 @@ pub(super) fn obstacle(input: PlanInput<'_>, group: &Group<'_>) -> Option<String
     } else if group.read_only_since(input).is_some() {
         Some(format!("the disk of {host} is read-only"))
     } else if input.notes(&record.primary).is_none() {
-        Some(format!("the skep of {host} is too old"))
-    } else if input.has_replica_for_point(group.name(), record) {
-        None
-    } else if group.options().copies == 1 && !is_alone(input, group) {
+        Some(format!("{host} has not reported its restore points yet"))
+    } else if group.options().copies == 1
+        && !is_alone(input, group)
+        && !input.has_replica_for_point(group.name(), record)
+    {
         Some("with copies=1 it has no replica".to_owned())
     } else {
-        (!input.guards_data(&record.primary)).then(|| "no replica is available".to_owned())
+        None
     }
 }
 

@@ -162,9 +162,7 @@ fn is_sound(input: PlanInput<'_>, group: &Group<'_>, node: &Node, timers: &mut T
         return false;
     }
     let Some(since) = input.reaches.down_since(id) else {
-        return !input.reaches.has_disk_error(id)
-            && !input.reaches.is_older_version(id)
-            && !keeps_failing(input, group, id);
+        return !input.reaches.has_disk_error(id) && !keeps_failing(input, group, id);
     };
     let had_copy = group.synced(input, id).is_some()
         || link(input, group, id).is_some_and(|it| it.committed.is_some());

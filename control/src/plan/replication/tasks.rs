@@ -47,8 +47,6 @@ pub(super) fn unavailable(
         format!("its primary was on {host}, which is not in the swarm: {remedy}")
     } else if input.reaches.of(node) == NodeLiveness::Down {
         format!("its primary is on {host}, which is down: bring that node back, or {remedy}")
-    } else if input.reaches.is_older_version(node) {
-        format!("its primary is on {host}, whose skep is too old: upgrade it")
     } else if let Some(moving) = record.moving.as_ref().filter(|it| it.is_stopping) {
         format!(
             "it is moving from {host} to {}",
@@ -174,11 +172,11 @@ fn create(
     if let Some((node, mut adoption)) = source.filter(|_| record.origin == Some(Origin::Empty)) {
         if !input.is_up(&node.id) || input.notes(&node.id).is_none() {
             return Err(format!(
-                "the data of volume {name} is on {}, which is down or has an older skep",
+                "the data of volume {name} is on {}, which is down or has not reported yet",
                 node.display_name()
             ));
         }
-        adoption.is_unchecked = input.guards_data(&node.id);
+        adoption.is_unchecked = true;
         changes.push(state.put_record(name, &adoption));
     }
     changes.push(state.put_record(name, &record));

@@ -162,11 +162,6 @@ fn candidates(
             socket_users::suits(state, &service.spec, node(index))
         });
     }
-    if volumes::has_replicated(state, group.service) {
-        keep_best(&mut fitting, |index| {
-            !pass.input.reaches.is_older_version(&node(index).id)
-        });
-    }
     let has_paths = |it: &Service, index: &usize| {
         host_paths::missing_on(pass, it, it.revision, node(index)).is_ok()
     };

@@ -128,18 +128,6 @@ fn a_slot_without_a_node_holds_up_no_other() {
 }
 
 #[test]
-fn beside_a_manager_of_an_older_version_the_old_task_stops_at_once() {
-    let mut cluster = cluster_with("stop-first", |_| {});
-    cluster.update_node(2, |node| node.spec.role = NodeRole::Manager);
-    cluster.liveness.note_storage(&"n0002".into(), None);
-    cluster.set_image("web", "two");
-    let plan = cluster.run_pass();
-    cluster.apply(plan.changes);
-    assert_eq!(cluster.slots("web"), [1, 2, 3, 4]);
-    assert_eq!(cluster.images("web")["two"], 1);
-}
-
-#[test]
 fn a_rollback_to_a_removed_network_pauses_and_names_it() {
     let mut cluster = cluster_with("stop-first", KINDS[5].1);
     cluster.update("web", |spec| {

@@ -48,9 +48,7 @@ impl Disks {
             self.cluster.settle();
             let node = NodeId(format!("n{number:04}"));
             let mut paths = PathInventory::new();
-            if self.cluster.liveness.of(&node) != NodeLiveness::Up
-                || self.cluster.liveness.is_older_version(&node)
-            {
+            if self.cluster.liveness.of(&node) != NodeLiveness::Up {
                 continue;
             }
             for (path, record) in self.cluster.state.records::<HostPath>() {
@@ -99,7 +97,7 @@ type Case = (fn(&mut Disks), &'static str);
 
 #[test]
 fn nothing_is_created_while_some_node_may_have_the_path() {
-    let cases: [Case; 4] = [
+    let cases: [Case; 3] = [
         (
             |it| {
                 it.set(3, "/data", PathState::Present);
@@ -114,13 +112,6 @@ fn nothing_is_created_while_some_node_may_have_the_path() {
         (
             |it| it.cluster.set_liveness(3, NodeLiveness::Unknown),
             "waits for n0003 to look",
-        ),
-        (
-            |it| {
-                it.cluster.liveness.note_storage(&"n0003".into(), None);
-                it.cluster.drain(&[3]);
-            },
-            "too old",
         ),
     ];
     for (event, reason) in cases {

@@ -80,7 +80,7 @@ impl SwarmRestore {
             .filter(|(name, record)| {
                 let copies = survivors
                     .values()
-                    .filter_map(|survivor| survivor.copies.as_ref()?.get(*name));
+                    .filter_map(|survivor| survivor.copies.get(*name));
                 let mut epochs = copies.filter_map(|copy| copy.held.epoch()).peekable();
                 epochs.peek().is_some() && epochs.all(|epoch| epoch.volume != record.epoch.volume)
             });

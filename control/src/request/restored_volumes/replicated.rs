@@ -58,7 +58,7 @@ pub(super) fn decide(draft: &mut Draft<'_>) -> Result<(), ApiError> {
 
 /// Returns what a survivor has of the member's lineage.
 fn copy_on(survivor: &Survivor, member: &Member<'_>) -> Option<HeldCopy> {
-    let copy = *survivor.copies.as_ref()?.get(&member.volume.name)?;
+    let copy = *survivor.copies.get(&member.volume.name)?;
     (copy.held.epoch()?.volume == member.record.epoch.volume).then_some(copy)
 }
 
@@ -68,9 +68,8 @@ fn surviving_primary<'a>(draft: &Draft<'a>, member: &Member<'_>) -> Option<&'a N
     let has_primary = |(node, survivor): &(&NodeId, &Survivor)| {
         let mark = copy_on(survivor, member).and_then(|copy| copy.held.primary);
         let is_current = mark.is_some_and(|mark| !record.epoch.is_after(mark.epoch));
-        // The record is believed if its node cannot tell, or has yet to make the primary.
-        let is_undisputed = survivor.copies.is_none() || record.origin.is_some();
-        is_current || **node == record.primary && is_undisputed
+        // The record is believed if its node has yet to make the primary.
+        is_current || **node == record.primary && record.origin.is_some()
     };
     let holders = draft.input.survivors.iter().filter(has_primary);
     holders

@@ -85,7 +85,7 @@ fn restore(
 
 fn with_copy(held: Holdings, changed: WallTime) -> Survivor {
     Survivor {
-        copies: Some([("data".into(), HeldCopy { held, changed })].into()),
+        copies: [("data".into(), HeldCopy { held, changed })].into(),
     }
 }
 
@@ -136,7 +136,6 @@ fn a_survivor_keeps_its_local_volume_and_its_user() {
 #[test]
 fn a_surviving_primary_stays_wherever_it_has_moved() {
     for survivor in [
-        ("a", Survivor::default()),
         ("a", with_copy(primary(3), WallTime::NEVER)),
         ("b", with_copy(primary(4), WallTime::NEVER)),
     ] {

@@ -45,14 +45,8 @@ impl Client {
 
     /// Tells the leader of a complete backup.
     pub fn record_backup(&self, backup: &CompleteBackup) -> RequestResult<()> {
-        // A leader before 0.5.0 reads only the query.
-        let query = Query::new().flag("volumes", backup.data.is_some());
-        self.request(
-            Method::POST,
-            &query.append_to(LATEST_PATH),
-            RequestBody::json(backup)?,
-        )
-        .map(drop)
+        self.request(Method::POST, LATEST_PATH, RequestBody::json(backup)?)
+            .map(drop)
     }
 
     /// Lists the volumes and paths of all nodes that a backup takes.

@@ -7,10 +7,7 @@ use serde::de::IgnoredAny;
 use skep_bundle::route::{Transport, cause_of};
 use skep_images::Digest;
 use skep_types::bundle::{Failure, LOADS_PATH, LatestLoad};
-use skep_types::stack::{
-    CHECK_SECRETS_PATH, MARKER_PATH, RELAY_DEPLOY_PATH, RELAY_IMAGES_PATH, RelayedBundle,
-    SealedSecrets,
-};
+use skep_types::stack::{CHECK_SECRETS_PATH, MARKER_PATH, SealedSecrets};
 use std::io::Read;
 
 impl Client {
@@ -42,24 +39,6 @@ impl Client {
     pub fn check_sealed_secrets(&self, sealed: &SealedSecrets) -> RequestResult<()> {
         self.post_as::<IgnoredAny>(CHECK_SECRETS_PATH, sealed)
             .map(drop)
-    }
-
-    /// Has a restricted worker load a bundle's images on the leader. The response streams progress.
-    pub fn relay_bundle_images(
-        &self,
-        bundle: impl Read + Send + 'static,
-    ) -> RequestResult<Response> {
-        self.request(
-            Method::POST,
-            RELAY_IMAGES_PATH,
-            RequestBody::Tar(Box::new(bundle)),
-        )
-    }
-
-    /// Has a restricted worker hand a bundle to the leader. The response's body is a
-    /// [`RelayOutcome`](skep_types::stack::RelayOutcome), and arrives when the rollout has ended.
-    pub fn relay_bundle(&self, bundle: &RelayedBundle) -> RequestResult<Response> {
-        self.request(Method::POST, RELAY_DEPLOY_PATH, RequestBody::json(bundle)?)
     }
 }
 

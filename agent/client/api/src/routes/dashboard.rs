@@ -14,7 +14,7 @@ use skep_types::condition::{CONDITIONS_PATH, Conditions};
 use skep_types::container::{ContainerInspect, ContainerStats};
 use skep_types::history::{TIMELINE_PATH, Timeline};
 use skep_types::machine::{NodeReport, Vitals};
-use skep_types::node::{GossipStatus, Node};
+use skep_types::node::GossipStatus;
 use skep_types::replication::{self, POINTS_PATH, PointList};
 use skep_types::service::Service;
 use skep_types::stack::Stack;
@@ -52,10 +52,6 @@ impl Client {
         self.fetch(CONDITIONS_PATH).await
     }
 
-    pub async fn fetch_nodes(&self) -> RequestResult<Vec<Node>> {
-        self.fetch("/nodes").await
-    }
-
     pub async fn fetch_gossip_statuses(&self) -> RequestResult<Vec<GossipStatus>> {
         self.fetch("/skep/v1/nodes").await
     }
@@ -68,10 +64,6 @@ impl Client {
     pub async fn fetch_vitals(&self, nodes: &[String]) -> RequestResult<BTreeMap<String, Vitals>> {
         let query = Query::new().with("nodes", nodes.join(","));
         self.fetch(&query.append_to("/skep/v1/vitals")).await
-    }
-
-    pub async fn fetch_services_with_status(&self) -> RequestResult<Vec<Service>> {
-        self.fetch("/services?status=true").await
     }
 
     pub async fn fetch_service(&self, name: &str) -> RequestResult<Service> {

@@ -2,10 +2,7 @@
 
 use crate::document::Document;
 use crate::filters::Filters;
-use crate::{
-    Client, Query, RequestBody, RequestError, RequestResult, Response, percent_encode,
-    stale_version,
-};
+use crate::{Client, Query, RequestBody, RequestResult, Response, percent_encode, stale_version};
 use hyper::Method;
 use serde::Serialize;
 use skep_console::sys::Socket;
@@ -19,14 +16,6 @@ pub const BLINK_SECONDS: i64 = 30;
 
 fn node_path(name: &str) -> String {
     format!("/nodes/{}", percent_encode(name))
-}
-
-fn explain_missing_route(error: RequestError) -> RequestError {
-    if error.is_missing_route() {
-        RequestError::local("the daemon lacks this command: it must be a newer skep")
-    } else {
-        error
-    }
 }
 
 impl Client {
@@ -123,7 +112,6 @@ impl Client {
     ) -> RequestResult<Response> {
         let path = format!("/skep/v1/nodes/{}/{action}", percent_encode(node));
         self.request(method, &query.append_to(&path), RequestBody::Empty)
-            .map_err(explain_missing_route)
     }
 
     /// Returns the name of the LED that flashes.
@@ -131,7 +119,6 @@ impl Client {
         let query = Query::new().with("seconds", seconds.to_string());
         self.on_node(Some(node))
             .post_as(&query.append_to(BLINK_PATH), &())
-            .map_err(explain_missing_route)
     }
 
     /// Starts a process on a node's own system. Returns its stream, and the bytes already read from it.
@@ -142,7 +129,6 @@ impl Client {
     ) -> RequestResult<(Socket, Vec<u8>)> {
         self.on_node(Some(node))
             .hijack(SHELL_PATH, RequestBody::json(request)?)
-            .map_err(explain_missing_route)
     }
 
     /// Sets the clock of this client's node, unless NTP keeps it.

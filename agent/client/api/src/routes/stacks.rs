@@ -1,4 +1,4 @@
-//! The routes of whole stacks, which Docker and nodes before 0.3.0 lack.
+//! The routes of whole stacks, which Docker lacks.
 
 use crate::{Client, Query, RequestResult, percent_encode};
 use skep_control::model::project_files::ProjectFiles;
@@ -31,7 +31,7 @@ impl Client {
         Ok(stack.directory)
     }
 
-    /// It is empty for an unknown stack. A leader before 0.5.0 lacks the route.
+    /// It is empty for an unknown stack.
     pub fn stack_timeline(&self, stack: &str) -> RequestResult<Timeline> {
         self.get_as(&stack_path(stack, "/timeline"))
     }

@@ -1,7 +1,6 @@
 //! The `alert` commands.
 
 use crate::args::command::{Arity, Command, Invocation};
-use crate::health::alerts::explain;
 use skep_console::exit::{self, CliResult};
 use skep_console::format::{Listing, Row};
 
@@ -39,7 +38,7 @@ const LISTING: Listing = Listing {
 };
 
 fn list(inv: &Invocation) -> CliResult {
-    let report = inv.client.conditions().map_err(explain)?;
+    let report = inv.client.conditions()?;
     let rows: Vec<_> = report
         .conditions
         .iter()
@@ -66,6 +65,6 @@ fn list(inv: &Invocation) -> CliResult {
 
 fn test(inv: &Invocation) -> CliResult {
     exit::warn("Waiting for the leader to call the URLs");
-    let lines = inv.client.test_alerts().map_err(explain)?;
+    let lines = inv.client.test_alerts()?;
     exit::print_line(&lines.join("\n"))
 }

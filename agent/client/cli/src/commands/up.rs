@@ -130,7 +130,7 @@ fn up(inv: &Invocation) -> CliResult {
     let (mut project, name) = load_project(&selection, selection.operand, false)?;
     exit::warn(&format!("Stack {name} on {}", inv.client.host()));
     project.prepare(&name)?;
-    let mut target = Target::survey(&inv.client, &name, BundleOrigin::Project, false)?;
+    let mut target = Target::survey(&inv.client, &name, false)?;
     check_operand(&inv.client, &selection, "up")?;
     confirm_removals(&project, &target)?;
     let options = Options {

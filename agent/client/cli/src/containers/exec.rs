@@ -110,7 +110,7 @@ fn run_attached(
     if exec.running && !streams.tty {
         return Err(skep_console::stdcopy::truncated().into());
     }
-    // An older node records no exit code if the container stops just before the start.
+    // An exec that has never started must not pass for one that has succeeded.
     if !exec.running && exec.exit_code.is_none() {
         return Err(Exit::failure(
             "the command has not started: check that its container runs",

@@ -9,7 +9,7 @@ use skep_types::condition::Kind;
 pub(super) fn check(findings: &mut Findings, client: &Client, unheld: Severity) {
     let all = match client.floating_addresses() {
         Ok(all) => all,
-        // An older agent lacks the route (404), and a restricted caller is denied it (403).
+        // Docker lacks the route (404), and a restricted caller is denied it (403).
         Err(error) if error.is_unsupported() => return,
         Err(error) => {
             return findings.add(

@@ -4,32 +4,28 @@ use super::findings::{Findings, Severity};
 use skep_types::condition::{AgentWarning, Topic};
 use skep_types::system::Info;
 
-/// Returns the warnings `with_topics`, or else those that the `lines` of an older daemon stand for.
-pub(super) fn warnings(
-    with_topics: Option<&[AgentWarning]>,
-    lines: &[String],
-) -> Vec<AgentWarning> {
-    match with_topics {
-        Some(warnings) => warnings.to_vec(),
-        None => lines.iter().map(|line| parse_released(line)).collect(),
+/// Returns the warnings of `info` with their topics.
+pub(super) fn warnings(info: &Info) -> Vec<AgentWarning> {
+    match &info.agent_warnings {
+        Some(warnings) => warnings.clone(),
+        None => info
+            .warnings
+            .iter()
+            .map(|line| parse_dockers(line))
+            .collect(),
     }
 }
 
 /// Leaves out the limits that a kernel lacks, which are no trouble of the swarm.
 pub(crate) fn notable_warnings(info: &Info) -> Vec<AgentWarning> {
-    let mut all = warnings(info.agent_warnings.as_deref(), &info.warnings);
+    let mut all = warnings(info);
     all.retain(|warning| warning.topic != Topic::KernelLimit);
     all
 }
 
-/// Docker and the nodes before 0.5.0 send only sentences.
-fn parse_released(line: &str) -> AgentWarning {
+/// Docker's daemon sends only sentences.
+fn parse_dockers(line: &str) -> AgentWarning {
     let text = line.trim_start_matches("WARNING: ");
-    for topic in [Topic::Disk, Topic::DamagedFile, Topic::RepairedFile] {
-        if let Some(rest) = text.strip_prefix(topic.prefix()) {
-            return topic.warning(rest);
-        }
-    }
     if text.ends_with(" support") {
         Topic::KernelLimit.warning(text)
     } else {
@@ -55,21 +51,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_released_line_gets_its_topic_and_prints_as_it_came() {
+    fn a_line_of_docker_gets_its_topic_and_prints_as_it_came() {
         for (line, topic) in [
-            ("WARNING: disk: it is read-only", Topic::Disk),
-            (
-                "WARNING: damaged file: /a: load it again",
-                Topic::DamagedFile,
-            ),
-            (
-                "WARNING: repaired file: /a: from its copy",
-                Topic::RepairedFile,
-            ),
             ("WARNING: No swap limit support", Topic::KernelLimit),
             ("WARNING: port 80 is not published", Topic::Other),
         ] {
-            let warning = parse_released(line);
+            let warning = parse_dockers(line);
             assert_eq!(warning.topic, topic);
             assert_eq!(warning.to_string(), line);
         }

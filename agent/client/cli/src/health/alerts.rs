@@ -1,21 +1,13 @@
-//! The uses of alerts and conditions that several commands share.
+//! Warns of the conditions that a command has just caused.
 
 use skep_client::Answer as _;
-use skep_client::{Client, RequestError};
-use skep_console::exit::{self, CliResult, Exit};
-use skep_types::condition::{AlertUrls, Kind};
-
-pub(crate) fn explain(error: RequestError) -> Exit {
-    if error.is_not_found() {
-        Exit::failure("this board or its leader is too old for alerts: run `skep swarm upgrade`")
-    } else {
-        error.into()
-    }
-}
+use skep_client::Client;
+use skep_console::exit;
+use skep_types::condition::Kind;
 
 /// Prints the steps that the removal of these nodes has left open.
 pub(crate) fn warn_of_exposed_keys(client: &Client, ids: &[String]) {
-    // Docker and an older leader have no such condition.
+    // Docker has no such condition.
     let report = client
         .conditions()
         .or_unchecked("whether the removed boards had the fleet's keys")
@@ -28,8 +20,4 @@ pub(crate) fn warn_of_exposed_keys(client: &Client, ids: &[String]) {
             ));
         }
     }
-}
-
-pub(crate) fn store_urls(client: &Client, urls: &AlertUrls) -> CliResult {
-    client.set_alert_urls(urls).map_err(explain)
 }

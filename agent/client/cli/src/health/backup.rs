@@ -12,7 +12,7 @@ pub(super) fn check(findings: &mut Findings, client: &Client) {
     }
     match client.backup_age() {
         Ok(age) => report(findings, &age),
-        // An older leader lacks the route (404), and a restricted worker is denied it (403).
+        // Docker lacks the route (404), and a restricted worker is denied it (403).
         Err(error) if error.is_unsupported() => {}
         Err(error) => {
             let text = format!("not checked: {error}");

@@ -10,15 +10,10 @@ pub(super) fn check(findings: &mut Findings, client: &Client) {
         // A restricted worker may not ask.
         Err(error) if error.status == Some(403) => return,
         Err(error) => {
-            let reason = if error.is_not_found() {
-                "this board or its leader is too old: run `swarm upgrade`".to_owned()
-            } else {
-                error.to_string()
-            };
             return findings.add(
                 Severity::Warning,
                 "service",
-                &format!("not checked: {reason}"),
+                &format!("not checked: {error}"),
             );
         }
     };

@@ -26,7 +26,7 @@ pub(super) fn check(findings: &mut Findings, client: &Client) {
                 findings.add(Severity::Problem, "credential", &printable(&text));
             }
         }
-        // An older leader lacks the route (404), and a restricted worker is denied it (403).
+        // Docker lacks the route (404), and a restricted worker is denied it (403).
         Err(error) if error.is_unsupported() => {}
         Err(error) => findings.add(
             Severity::Warning,

@@ -6,9 +6,7 @@
 
 use super::findings::{Finding, Findings, Severity};
 use super::nodes::{self, PORT};
-use super::{
-    addresses, advice, agent, conditions, credentials, data_path, images, machine, released,
-};
+use super::{addresses, advice, agent, conditions, credentials, data_path, images, machine};
 use skep_client::host::Host;
 use skep_client::{Client, RequestError};
 use skep_console::time::Timestamp;
@@ -45,7 +43,7 @@ pub(crate) fn diagnose(client: &Client) -> Findings {
                 host.to_string()
             };
             findings.add(Severity::Pass, "agent", &format!("{version} at {place}"));
-            let warnings = agent::warnings(info.agent_warnings.as_deref(), &info.warnings);
+            let warnings = agent::warnings(&info);
             is_disk_reported = agent::check(&mut findings, &warnings);
             match crate::render::clock::describe_skew() {
                 Some(skew) if !is_local => findings.add(Severity::Warning, "clock", &skew),
@@ -87,8 +85,7 @@ pub(crate) fn examine(node: &Node, report: Option<&NodeReport>) -> Vec<Finding> 
     if let Some(report) = report {
         let version = &node.description.engine.engine_version;
         findings.add(Severity::Pass, "agent", version);
-        let warnings = agent::warnings(report.agent_warnings.as_deref(), &report.warnings);
-        let is_disk_reported = agent::check(&mut findings, &warnings);
+        let is_disk_reported = agent::check(&mut findings, &report.agent_warnings);
         check_clock(&mut findings, &report.system_time.to_string());
         machine::check(&mut findings, &report.machine, is_disk_reported);
     }
@@ -177,12 +174,8 @@ fn check_members(findings: &mut Findings, client: &Client, swarm: &SwarmInfo) {
                 data_path::check(findings, client, swarm, &nodes);
             }
             images::check_copies(findings, client, nodes.len());
-            if released::is_needed(&findings.judgement) {
-                released::check(findings, client, swarm, &nodes);
-            } else {
-                // By itself, the leader searches only the packed files that it has.
-                credentials::check(findings, client);
-            }
+            // By itself, the leader searches only the packed files that it has.
+            credentials::check(findings, client);
         }
         Err(error) => {
             // This endpoint works without a leader, and on every worker.

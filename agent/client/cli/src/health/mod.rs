@@ -1,7 +1,7 @@
 //! Shows what is wrong with a fleet, for `status`, `doctor` and the dashboard.
 //!
-//! Invariant: the leader judges the swarm. This module adds only advice, `doctor`'s tests of one machine
-//! and its paths, and in `released` what a leader before 0.5.0 does not judge.
+//! Invariant: the leader judges the swarm. This module adds only advice, and `doctor`'s tests of one
+//! machine and its paths.
 
 mod addresses;
 mod advice;
@@ -16,7 +16,6 @@ pub(crate) mod findings;
 mod images;
 mod machine;
 mod nodes;
-mod released;
 pub(crate) mod rollouts;
 pub(crate) mod screen;
 pub(crate) mod trouble;

@@ -29,12 +29,14 @@ const OS_UPDATE: Subject = Subject {
 
 /// Names a board that a rollout may take off the network.
 pub(super) fn check_turns(findings: &mut Findings, client: &Client) {
-    check(findings, client, describe_turn);
-}
-
-/// Names a halted rollout, for a leader that has no such condition.
-pub(super) fn check_halts(findings: &mut Findings, client: &Client) {
-    check(findings, client, describe_halt);
+    for subject in [&UPGRADE, &OS_UPDATE] {
+        let status = client.inspect_node_rollout(subject.rollout);
+        match status.map(|status| describe_turn(subject, &status)) {
+            Ok(Some(text)) => findings.add(Severity::Warning, subject.label, &text),
+            Ok(None) => {}
+            Err(error) => findings.add_unchecked(subject.label, &error),
+        }
+    }
 }
 
 /// Returns what a list of the boards' systems must add about an update.
@@ -67,21 +69,6 @@ fn describe_halt(subject: &Subject, status: &UpgradeStatus) -> Option<String> {
         "the {noun} is halted, because it has failed on {name}: `{command}` shows why, and how \
          to go on"
     ))
-}
-
-fn check(
-    findings: &mut Findings,
-    client: &Client,
-    describe: fn(&Subject, &UpgradeStatus) -> Option<String>,
-) {
-    for subject in [&UPGRADE, &OS_UPDATE] {
-        let status = client.inspect_node_rollout(subject.rollout);
-        match status.map(|status| describe(subject, &status)) {
-            Ok(Some(text)) => findings.add(Severity::Warning, subject.label, &text),
-            Ok(None) => {}
-            Err(error) => findings.add_unchecked(subject.label, &error),
-        }
-    }
 }
 
 fn first_node(status: &UpgradeStatus, is_wanted: fn(&UpgradeProgress) -> bool) -> Option<String> {

@@ -1,7 +1,7 @@
 //! Gathers what `status` and the dashboard say about a fleet's health.
 
 use super::findings::{Finding, Findings, Severity};
-use super::{addresses, advice, agent, nodes, released};
+use super::{addresses, advice, agent, nodes};
 use crate::render::clock::describe_skew;
 use skep_client::{Client, RequestResult};
 use skep_types::condition::{AgentWarning, Conditions, Topic};
@@ -9,7 +9,7 @@ use skep_types::node::Node;
 
 pub(crate) struct Trouble {
     pub(crate) judgement: Conditions,
-    /// The answering agent's own words on its faults, and whatever an older leader does not judge.
+    /// The answering agent's own words on its faults.
     pub(crate) details: Vec<Finding>,
     /// What is worth knowing, although nothing has failed.
     pub(crate) advice: Vec<Finding>,
@@ -36,9 +36,6 @@ pub(crate) fn survey(client: &Client, all_nodes: &[Node]) -> RequestResult<Troub
     let has_leader = !all_nodes.is_empty();
 
     add_warnings(&mut findings, faults);
-    if has_leader && released::is_needed(&findings.judgement) {
-        released::check(&mut findings, client, &info.swarm, all_nodes);
-    }
     let details = findings.take_failed();
 
     if let Some(text) = skew.or_else(|| nodes::describe_unset_clocks(all_nodes)) {
@@ -59,22 +56,19 @@ pub(crate) fn survey(client: &Client, all_nodes: &[Node]) -> RequestResult<Troub
 #[cfg(all(test, unix))]
 mod tests {
     use super::*;
-    use serde_json::{Value, json};
+    use serde_json::json;
     use skep_client::scripted::{Fault, Reply, Request, Script, ScriptedNode};
     use skep_control::model::UpgradeProgress;
-    use skep_types::condition::Kind;
     use skep_types::upgrade::UpgradeState;
 
     /// A leader with a halted upgrade, a board in its turn of an OS update, and no backup.
-    struct Leader {
-        conditions: Value,
-    }
+    struct Leader;
 
     impl Script for Leader {
         fn answer(&mut self, request: &Request) -> Reply {
             let rollout = |state: UpgradeState, progress: UpgradeProgress| json!({"State": state, "Nodes": [{"Hostname": "pi2", "Progress": progress}]});
             let body = match request.path.as_str() {
-                "/skep/v1/conditions" => self.conditions.clone(),
+                "/skep/v1/conditions" => json!({}),
                 "/info" => json!({"Warnings": ["WARNING: No swap limit support"]}),
                 "/skep/v1/upgrade" => rollout(
                     UpgradeState::Halted,
@@ -82,7 +76,6 @@ mod tests {
                 ),
                 "/skep/v1/os/update" => rollout(UpgradeState::Running, UpgradeProgress::Trying),
                 "/skep/v1/swarm/backup/latest" => json!({"NeedsVolumes": true}),
-                "/skep/v1/packed-credentials" => json!([{"Service": "web"}]),
                 _ => return Reply::error(404, "page not found"),
             };
             Reply::json(&body)
@@ -102,24 +95,16 @@ mod tests {
     }
 
     #[test]
-    fn the_client_judges_only_what_the_leader_does_not() {
-        let kinds: Vec<Kind> = Kind::every().collect();
-        for (conditions, details) in [
-            (json!({}), &["node", "upgrade", "credential"][..]),
-            (json!({"Kinds": kinds}), &[]),
-        ] {
-            let trouble = survey_of(&ScriptedNode::start(Leader { conditions })).unwrap();
-            assert_eq!(subjects(&trouble.details), details);
-            assert_eq!(subjects(&trouble.advice), ["backup", "os"]);
-            assert!(trouble.advice[1].text.starts_with("pi2 has its turn"));
-        }
+    fn the_client_only_advises_and_leaves_the_judgement_to_the_leader() {
+        let trouble = survey_of(&ScriptedNode::start(Leader)).unwrap();
+        assert!(trouble.details.is_empty());
+        assert_eq!(subjects(&trouble.advice), ["backup", "os"]);
+        assert!(trouble.advice[1].text.starts_with("pi2 has its turn"));
     }
 
     #[test]
     fn no_failed_request_passes_for_health() {
-        let leader = ScriptedNode::start(Leader {
-            conditions: json!({}),
-        });
+        let leader = ScriptedNode::start(Leader);
         survey_of(&leader).unwrap();
         for (index, request) in leader.requests().iter().enumerate() {
             leader.fail(leader.requests().len() + index, Fault::Error);

@@ -2,7 +2,7 @@
 
 use super::BackupOptions;
 use skep_client::Client;
-use skep_console::exit::{self, CliResult, Exit};
+use skep_console::exit::{self, CliResult};
 use skep_control::state::Backup;
 use skep_types::image_copies::ImageCopies;
 use std::collections::BTreeSet;
@@ -23,13 +23,7 @@ pub(super) fn list(
     state: &[u8],
 ) -> CliResult<Vec<ImageCopies>> {
     if options.with_images {
-        return client.backup_images().map_err(|error| {
-            if error.is_not_found() {
-                Exit::failure("the daemon does not support --with-images: it must be a newer skep")
-            } else {
-                error.into()
-            }
-        });
+        return Ok(client.backup_images()?);
     }
     if !options.with_volumes {
         return Ok(Vec::new());

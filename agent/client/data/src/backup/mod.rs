@@ -10,8 +10,8 @@ use skep_backup::file as backup_file;
 use skep_backup::sections::{Index, SectionWriter};
 use skep_backup::stream::Frames;
 use skep_bundle::passphrase::Passphrase;
+use skep_client::Client;
 use skep_client::routes::backups::StateDownload;
-use skep_client::{Client, RequestError};
 use skep_console::draft::{self, Draft};
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::prompt;
@@ -156,9 +156,7 @@ pub(crate) fn write(
     target: &mut dyn Target,
 ) -> CliResult {
     let output = &target.name();
-    let StateDownload { body, is_confirmed } = client
-        .download_swarm_state()
-        .map_err(explain_missing_route)?;
+    let StateDownload { body, is_confirmed } = client.download_swarm_state()?;
     let mut state = Vec::new();
     let mut body = body.take(backup_file::BYTES_MAX);
     body.read_to_end(&mut state)?;
@@ -249,12 +247,10 @@ fn keep_incomplete(draft: Option<Draft>, output: &str, gaps: &str) -> Exit {
 
 /// Records a complete backup in the swarm, so that `doctor` can report its age.
 fn record_backup(client: &Client, backup: &CompleteBackup) {
-    match client.record_backup(backup) {
-        // An older leader lacks the route.
-        Err(error) if !error.is_not_found() => exit::warn(&format!(
+    if let Err(error) = client.record_backup(backup) {
+        exit::warn(&format!(
             "WARNING: the backup is complete, but \"doctor\" will not know of it: {error}"
-        )),
-        _ => {}
+        ));
     }
 }
 
@@ -266,12 +262,4 @@ pub(crate) fn new_passphrase(source: &PassphraseSource) -> CliResult<String> {
         return Err(Exit::failure("the passphrases differ: nothing was written"));
     }
     Ok(passphrase)
-}
-
-fn explain_missing_route(error: RequestError) -> Exit {
-    if error.is_not_found() {
-        Exit::failure("the daemon does not support backups: it must be a newer skep")
-    } else {
-        error.into()
-    }
 }

@@ -4,7 +4,6 @@ use super::images::Gathered;
 use crate::source::{Metered, label};
 use crate::transfer::receive;
 use skep_backup::sections::{Index, Section, SectionWriter};
-use skep_client::filters::Filters;
 use skep_client::routes::volume_transfers::ExportVolumeOptions;
 use skep_client::{Client, RequestResult, Response};
 use skep_console::exit::{self, CliResult, Exit};
@@ -44,25 +43,7 @@ impl Part<'_> {
 
 pub(super) fn list(client: &Client) -> CliResult<Inventory> {
     exit::warn("Listing the volumes of all boards");
-    let listed = client.backup_inventory();
-    let mut inventory = listed.map_err(|error| {
-        if error.is_not_found() {
-            Exit::failure("the daemon does not support --with-volumes: it must be a newer skep")
-        } else {
-            error.into()
-        }
-    })?;
-    // A manager before 0.5.0 does not name the stacks that are down.
-    if inventory.omissions.is_none() {
-        let services = client.services(&Filters::none())?;
-        let volumes = inventory.volumes.iter().map(|listed| &listed.volume);
-        for stack in down_stacks(volumes, services.iter().map(|service| &service.spec)) {
-            inventory.warnings.push(format!(
-                "project {stack} is not deployed, so the backup has its data, but neither its services nor its images"
-            ));
-        }
-    }
-    Ok(inventory)
+    Ok(client.backup_inventory()?)
 }
 
 /// Returns the stacks that own one of the `volumes`, and have none of the `deployed` services.

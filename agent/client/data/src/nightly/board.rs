@@ -35,7 +35,7 @@ impl BoardFiles {
         let mut found = Vec::new();
         let mut reasons = Vec::new();
         for (board, client) in boards(client, board)? {
-            let directory = client.backup_directory(path).map_err(explain);
+            let directory = client.backup_directory(path).map_err(|error| error.message);
             let checked = directory.and_then(|directory| match objection(&directory) {
                 Some(reason) => Err(reason),
                 None => Ok(directory),
@@ -90,16 +90,8 @@ fn boards(client: &Client, board: &str) -> CliResult<Vec<(String, Client)>> {
     Ok(each.collect())
 }
 
-fn explain(error: RequestError) -> String {
-    if error.is_missing_route() {
-        "its skep is too old: run `skep swarm upgrade`".to_owned()
-    } else {
-        error.message
-    }
-}
-
 fn failed(error: RequestError) -> io::Error {
-    io::Error::other(explain(error))
+    io::Error::other(error.message)
 }
 
 impl Files for BoardFiles {

@@ -2,8 +2,8 @@
 
 use super::board::{self, BoardFiles};
 use super::server::Server;
+use skep_client::Client;
 use skep_client::wait::{self, Wait};
-use skep_client::{Client, RequestError};
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::text::printable;
 use skep_control::model::nightly::{Night, NightlyBackup, Schedule, is_url};
@@ -12,14 +12,13 @@ use skep_project::PassphraseSource;
 use skep_types::nightly::{ScheduleChange, ScheduleStatus};
 
 pub fn show(client: &Client) -> CliResult<ScheduleStatus> {
-    client.backup_schedule().map_err(explain)
+    Ok(client.backup_schedule()?)
 }
 
 /// Returns where the backups went, if there was a schedule.
 pub fn end(client: &Client) -> CliResult<Option<String>> {
     let before = show(client)?;
-    let ended = client.change_backup_schedule(&ScheduleChange::Off);
-    ended.map_err(explain)?;
+    client.change_backup_schedule(&ScheduleChange::Off)?;
     Ok(before.location)
 }
 
@@ -87,10 +86,7 @@ fn locate(client: &Client, destination: &str) -> CliResult<Schedule> {
 
 /// Has the leader make a backup, and waits for its end.
 fn ask(client: &Client, change: &ScheduleChange, location: &str) -> CliResult<Night> {
-    let asked = client
-        .change_backup_schedule(change)
-        .map_err(explain)?
-        .asked;
+    let asked = client.change_backup_schedule(change)?.asked;
     exit::warn(&format!(
         "Backing up to {location}. The fleet goes on with that if you interrupt this command."
     ));
@@ -126,14 +122,6 @@ fn ask(client: &Client, change: &ScheduleChange, location: &str) -> CliResult<Ni
     Ok(night)
 }
 
-fn explain(error: RequestError) -> Exit {
-    if error.is_missing_route() {
-        Exit::failure("the fleet's leader makes no nightly backups: run `skep swarm upgrade`")
-    } else {
-        error.into()
-    }
-}
-
 /// Returns the request that offers a fleet the schedule in a backup's state.
 pub(crate) fn in_backup(backup: &Backup) -> Option<ScheduleChange> {
     let record: NightlyBackup = backup.state().record("")?;
@@ -146,7 +134,7 @@ pub(crate) fn in_backup(backup: &Backup) -> Option<ScheduleChange> {
 
 /// Gives a fleet without a schedule that of its backup, which then waits for the owner.
 pub(crate) fn bring_back(client: &Client, offer: &ScheduleChange) {
-    match client.change_backup_schedule(offer).map_err(explain) {
+    match client.change_backup_schedule(offer).map_err(Exit::from) {
         Ok(ScheduleStatus {
             is_waiting: true,
             location: Some(location),

@@ -13,22 +13,19 @@ use skep_control::model::data_restore::{DataRestore, Handover, RestoreStage, Sav
 use skep_control::model::{FileKind, STACK_LABEL};
 use skep_control::request::saved_settings;
 use skep_control::state::Backup;
-use skep_types::stack::DEPLOY_BYTES_MAX;
 use std::time::{Duration, SystemTime};
 
 /// How long the client outlasts the lack of a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Waits for a restore that is under way. Returns false if the leader is too old to take one over.
-pub(super) fn wait_for_leader(client: &Client) -> CliResult<bool> {
+pub(super) fn wait_for_earlier_restore(client: &Client) -> CliResult {
     Wait::begin().until_done(|wait| match client.latest_restore() {
         Ok(Some(earlier)) if earlier.excludes_others() => {
             let reason = format!("Waiting for an earlier restore. {}", earlier.obstacle);
             wait.explain(reason.trim_end());
             Ok(None)
         }
-        Ok(_) => Ok(Some(true)),
-        Err(error) if error.is_missing_route() => Ok(Some(false)),
+        Ok(_) => Ok(Some(())),
         Err(error) => Err(error.into()),
     })
 }
@@ -78,8 +75,8 @@ fn unused_objects(backup: &Backup) -> Vec<String> {
 }
 
 /// Returns true if one request can hold it.
-pub(super) fn fits(handover: &Handover) -> bool {
-    serde_json::to_vec(handover).is_ok_and(|json| json.len() <= DEPLOY_BYTES_MAX)
+pub(super) fn fits(handover: &Handover, request_bytes_max: usize) -> bool {
+    serde_json::to_vec(handover).is_ok_and(|json| json.len() <= request_bytes_max)
 }
 
 /// Returns the record of the restore once that has succeeded.

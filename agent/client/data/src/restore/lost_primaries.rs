@@ -65,7 +65,7 @@ pub(super) fn replace(
                 is_dry_run: false,
             };
             client.change_replicated_volume(&promotion)?;
-            // The owner has chosen the backup's data over every copy. An older leader keeps no failovers.
+            // The owner has chosen the backup's data over every copy.
             let _ = crate::copies::dismiss(client, name);
             wait_for_primary(client, name)?;
         } else {

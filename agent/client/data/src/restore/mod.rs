@@ -3,13 +3,14 @@
 //! Invariants:
 //! - No service stops and no file is replaced until every check has passed, and every node has all
 //!   that it is to get.
-//! - From then on the leader owns the restore, and the client only follows it.
+//! - From then on the leader owns the restore, and the client only follows it, unless the services
+//!   are too large for one request.
 
 mod applications;
 mod destinations;
 mod handover;
+mod in_steps;
 mod lost_primaries;
-mod older_leader;
 mod placement;
 mod present;
 mod sources;
@@ -42,6 +43,7 @@ use skep_project::PassphraseSource;
 use skep_types::backup::Replacement;
 use skep_types::node::Node;
 use skep_types::service::Service;
+use skep_types::stack::DEPLOY_BYTES_MAX;
 use skep_types::volume_transfer::Holder;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -82,6 +84,8 @@ struct Restore<'a> {
     /// The backup's state.
     state: &'a State,
     nodes: &'a [Node],
+    /// A handover above this size is restored in steps.
+    request_bytes_max: usize,
 }
 
 /// A restore that has passed its checks, and whose data waits on the nodes.
@@ -99,7 +103,7 @@ pub fn run(client: &Client, options: &RestoreOptions) -> CliResult<Restored> {
     exit::warn(&format!("Restoring to {}", client.host()));
     let (source, backup) = Source::open(&options.file, || Ok(()))?;
     source.warn_of_lost_owners();
-    restore_opened(client, options, nodes, &source, backup)
+    restore_opened(client, options, nodes, &source, backup, DEPLOY_BYTES_MAX)
 }
 
 /// Returns a project to a backup, with only the data that some of its services write.
@@ -125,7 +129,7 @@ pub(crate) fn with_data_of(
         only_data_of: Some(services),
     };
     let nodes = skep_deploy::swarm::nodes(client)?;
-    let restored = restore_opened(client, &options, nodes, source, backup)?;
+    let restored = restore_opened(client, &options, nodes, source, backup, DEPLOY_BYTES_MAX)?;
     Exit::from_failures(restored.failures)
 }
 
@@ -135,6 +139,7 @@ fn restore_opened(
     mut nodes: Vec<Node>,
     source: &Source,
     backup: Opened,
+    request_bytes_max: usize,
 ) -> CliResult<Restored> {
     let state = decode(&backup)?;
     let (chosen, volumes) = choose(&backup, &state, options.stack.as_ref(), &source.path)?;
@@ -150,15 +155,11 @@ fn restore_opened(
         source,
         state: state.state(),
         nodes: &nodes,
+        request_bytes_max,
     };
-    let has_new_leader = handover::wait_for_leader(client)?;
+    handover::wait_for_earlier_restore(client)?;
     let mut settings = handover::of_settings(&state, options);
     let running = client.services(&Filters::none())?;
-    if options.with_access_keys && !has_new_leader {
-        return Err(Exit::failure(
-            "--with-access-keys needs a leader of skep 0.5.0 or later: upgrade the fleet",
-        ));
-    }
     // The owner learns of the keys from a restore, and must get them without a second one.
     if options.with_access_keys && !options.force && has_all_services(&running, &chosen) {
         exit::warn(
@@ -171,12 +172,6 @@ fn restore_opened(
     // The client may be gone once the leader has the restore, so its own requests come first.
     if let Some(offer) = schedule::in_backup(&state).filter(|_| options.stack.is_none()) {
         schedule::bring_back(client, &offer);
-    }
-    if !has_new_leader {
-        exit::warn(
-            "WARNING: the leader runs a skep before 0.5.0, so no setting, alert, access key or Compose file of the backup is restored",
-        );
-        return older_leader::switch(client, staged, options.file.is_quiet);
     }
     let give_files = |mode| projects::restore(client, state.state(), options.stack.as_ref(), mode);
     // A restore that is undone must leave the fleet its own files. The second call reports failures.
@@ -211,11 +206,9 @@ impl<'a> Restore<'a> {
         let Self { client, nodes, .. } = *self;
         let is_forced = self.options.force;
         let index = &backup.index;
-        let places = client.data_places().map_err(transfer::explain)?;
+        let places = client.data_places()?;
         name_down_stacks(&chosen, &volumes, self.options.stack.as_ref());
         let has_only_data = chosen.is_empty() && self.options.stack.is_none();
-        let running_specs: Vec<ServiceSpec> =
-            running.iter().map(|service| service.spec.clone()).collect();
         let mut applications = Applications::new(client, chosen, running, &self.source.path);
         if !is_forced {
             applications.refuse_existing()?;
@@ -233,7 +226,7 @@ impl<'a> Restore<'a> {
         };
         let specs = &placement.specs;
         let saved: Vec<&SavedVolume> = volumes.values().collect();
-        let mut missing = sources::missing_paths(client, nodes, specs, &saved, &running_specs)?;
+        let mut missing = sources::missing_paths(client, nodes, specs, &saved)?;
         if !index.has_images {
             missing.extend(sources::missing_packed_files(client, nodes, specs)?);
         }
@@ -287,9 +280,9 @@ impl<'a> Restore<'a> {
             plan: staged.applications.plan()?,
             ..settings.clone()
         };
-        if !handover::fits(&whole) {
+        if !handover::fits(&whole, self.request_bytes_max) {
             handover::run(client, &settings, None)?;
-            return older_leader::switch(client, staged, self.options.file.is_quiet);
+            return in_steps::switch(client, staged, self.options.file.is_quiet);
         }
         staged.transfer.hold();
         let restore = handover::run(client, &whole, Some(staged.transfer))?;

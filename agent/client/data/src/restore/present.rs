@@ -5,7 +5,7 @@
 
 use super::RestoreOptions;
 use super::destinations::Destination;
-use super::transfer::{is_too_old, on_node};
+use super::transfer::on_node;
 use skep_client::wait::Wait;
 use skep_client::{Client, RequestErrorKind};
 use skep_console::exit::{self, CliResult};
@@ -81,7 +81,7 @@ pub(super) fn sort(
     let mut notes = Vec::new();
     let mut refusals = Vec::new();
     for destination in destinations {
-        let copies = look(client, destination, choice)?;
+        let copies = look(client, destination)?;
         let mut sent = destination.clone();
         let mut kept = BTreeMap::new();
         for (number, saved) in &destination.volumes {
@@ -124,12 +124,8 @@ pub(super) fn sort(
     Ok(sorted)
 }
 
-/// Returns nothing for a node that is too old to look. That node refuses to replace files by itself.
-fn look(
-    client: &Client,
-    destination: &Destination,
-    choice: Choice,
-) -> CliResult<BTreeMap<usize, DataCopy>> {
+/// Returns what the node has in the place of the volumes, by their numbers.
+fn look(client: &Client, destination: &Destination) -> CliResult<BTreeMap<usize, DataCopy>> {
     let Destination { holder, volumes } = destination;
     let node = client.on_node(Some(&holder.node_id));
     let question = Replacement {
@@ -141,13 +137,6 @@ fn look(
             Ok(copies) => return Ok(Some(copies)),
             Err(error) => error,
         };
-        if is_too_old(&error) && choice == Choice::Keep {
-            let hostname = &holder.hostname;
-            return Err(format!("--keep-files needs skep 0.5.0 on {hostname}: upgrade it").into());
-        }
-        if is_too_old(&error) {
-            return Ok(Some(BTreeMap::new()));
-        }
         // An agent starts again if it finds that a disk has been mounted for its volumes.
         let is_away = error.status == Some(503) || error.kind == RequestErrorKind::Unreachable;
         if !is_away || wait.elapsed() > RESTART_TIMEOUT {

@@ -3,7 +3,6 @@
 //! Invariant: each such source comes from the backup, is on a node already, or is reported as missing.
 
 use super::destinations::Destination;
-use super::transfer::is_too_old;
 use crate::contents::decode;
 use skep_backup::reader::Opened;
 use skep_client::Client;
@@ -24,23 +23,20 @@ pub(super) struct Missing {
     pub(super) remedy: &'static str,
 }
 
-/// Returns those of the `paths` that a node has, or `None` if it is too old to look.
+/// Returns those of the `paths` that a node has.
 fn look(
     client: &Client,
     node: &str,
     paths: &BTreeSet<String>,
-) -> CliResult<Option<BTreeMap<String, FoundSource>>> {
+) -> CliResult<BTreeMap<String, FoundSource>> {
     if paths.is_empty() {
-        return Ok(Some(BTreeMap::new()));
+        return Ok(BTreeMap::new());
     }
-    let mut sources = match client.on_node(Some(node)).find_sources(paths) {
-        Err(error) if is_too_old(&error) => return Ok(None),
-        found => found?,
-    };
+    let mut sources = client.on_node(Some(node)).find_sources(paths)?;
     sources.retain(|_, source| {
         !matches!(source.found, FoundPath::Missing | FoundPath::Unavailable(_))
     });
-    Ok(Some(sources))
+    Ok(sources)
 }
 
 /// Returns the paths that a service binds read-only, and that are in none of the `saved` ones.
@@ -72,7 +68,7 @@ pub(super) fn keep_present(
             saved.bound.is_some() && saved.labels.contains_key(READ_ONLY_LABEL) && !is_replaced
         });
         let paths = optional.map(|saved| saved.title().to_owned()).collect();
-        let present = look(client, &holder.node_id, &paths)?.unwrap_or_default();
+        let present = look(client, &holder.node_id, &paths)?;
         for (path, _) in present.iter().filter(|(_, source)| !source.is_empty) {
             exit::warn(&printable(&format!(
                 "{path} is on {} already, and stays as it is",
@@ -91,26 +87,16 @@ pub(super) fn keep_present(
     Ok(())
 }
 
-/// Returns the read-only paths that are neither among the `saved` ones nor on a node. The services
-/// that are `running` show that a node which is too old to look has theirs.
+/// Returns the read-only paths that are neither among the `saved` ones nor on a node.
 pub(super) fn missing_paths(
     client: &Client,
     nodes: &[Node],
     specs: &[ServiceSpec],
     saved: &[&SavedVolume],
-    running: &[ServiceSpec],
 ) -> CliResult<Vec<Missing>> {
     let mut paths: BTreeSet<String> = specs.iter().flat_map(|spec| unsaved(spec, saved)).collect();
-    let mut remedy = "put that on a board, and restore again with --force";
     for node in nodes.iter().filter(|node| node.is_ready()) {
-        let Some(present) = look(client, node.id.as_str(), &paths)? else {
-            for source in running.iter().flat_map(read_only_sources) {
-                paths.remove(&source.path);
-            }
-            remedy = "a board before 0.5.0 cannot look for it, so if one has it, deploy the service again";
-            continue;
-        };
-        for (path, source) in present {
+        for (path, source) in look(client, node.id.as_str(), &paths)? {
             if source.is_empty {
                 exit::warn(&printable(&format!(
                     "WARNING: the backup lacks {path}, and on {} it is empty",
@@ -128,7 +114,7 @@ pub(super) fn missing_paths(
             missing.push(Missing {
                 service: spec.name.clone(),
                 source: own.join(", "),
-                remedy,
+                remedy: "put that on a board, and restore again with --force",
             });
         }
     }

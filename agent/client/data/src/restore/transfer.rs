@@ -34,27 +34,8 @@ pub(super) struct Transfer<'a> {
     parts: Vec<Part>,
 }
 
-/// Returns true if a node lacks the route. A manager that passes the request on answers with 501.
-pub(super) fn is_too_old(error: &RequestError) -> bool {
-    error.is_missing_route() || error.status == Some(501)
-}
-
-pub(super) fn explain(error: RequestError) -> Exit {
-    if error.is_missing_route() {
-        Exit::failure(
-            "this board or its leader cannot take a backup's data: upgrade it to skep 0.4.0 or later",
-        )
-    } else {
-        error.into()
-    }
-}
-
 pub(super) fn on_node(holder: &Holder, error: RequestError) -> Exit {
-    Exit::failure(format!(
-        "on {}: {}",
-        holder.hostname,
-        explain(error).message
-    ))
+    Exit::failure(format!("on {}: {error}", holder.hostname))
 }
 
 impl<'a> Transfer<'a> {

@@ -1,6 +1,7 @@
 //! Sends a bundle to the route that deploys it, and shows what happens.
 
-use super::older;
+use super::in_steps;
+use crate::look::if_supported;
 use crate::rollout::{Accepted, Screen, show_events};
 use crate::service::WaitOptions;
 use skep_bundle::route::Upload;
@@ -30,7 +31,7 @@ pub struct Options {
 }
 
 /// Returns when the leader has accepted the bundle or, with `wait`, at its verdict. The result is `None`
-/// if the route could not take the bundle, and the client has deployed it in steps.
+/// if the stack was too large for the route, and the client has deployed it in steps.
 pub fn deploy(
     client: &Client,
     options: &Options,
@@ -39,7 +40,7 @@ pub fn deploy(
     let path = &options.path;
     let bundle = Bundle::open(path, &options.keys)?;
     let file = StackFile::parse(bundle.stack()?)?;
-    file.name(path, options.stack.as_ref())?;
+    let name = file.name(path, options.stack.as_ref())?;
     let mut request = DeployRequest {
         file_name: path
             .file_name()
@@ -70,8 +71,9 @@ pub fn deploy(
             Err(failure) => failure,
         };
         match failure.cause {
-            Cause::Unsupported => {
-                older::deploy(client, &bundle, &file, given, options, wait)?;
+            // A restricted worker may not take the steps, so the size is its obstacle.
+            Cause::Oversize if if_supported(client.inspect_stack(&name))?.is_some() => {
+                in_steps::deploy(client, &bundle, &file, given, options, wait)?;
                 return Ok(None);
             }
             Cause::Passphrase if given.is_none() => {

@@ -2,7 +2,7 @@
 
 mod create;
 mod deploy;
-mod older;
+mod in_steps;
 
 pub use create::{CreateOptions, create};
 pub use deploy::{Options, deploy};

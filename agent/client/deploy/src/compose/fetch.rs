@@ -157,11 +157,8 @@ impl Source<'_> {
         if client.inspect_container(self.container)?.state.running {
             return Ok(None);
         }
-        match client.written_files(self.container) {
-            Ok(written) => Ok((!written.is_too_many).then_some(written.files)),
-            Err(error) if error.is_missing_route() => Ok(None),
-            Err(error) => Err(error.into()),
-        }
+        let written = client.written_files(self.container)?;
+        Ok((!written.is_too_many).then_some(written.files))
     }
 
     fn fetch(&self, origins: &[Origin<'_>], files: &[WrittenFile], fetched: &mut Fetched) {

@@ -70,7 +70,7 @@ impl Compose<'_> {
     }
 }
 
-/// An older leader (404), a proxy (403) and a node without a swarm (503) have no history.
+/// Docker's daemon (404), a proxy (403) and a node without a swarm (503) have no history.
 fn lacks_history(error: &RequestError) -> bool {
     matches!(error.status, Some(403 | 404 | 503))
 }

@@ -41,7 +41,6 @@ mod leaderless;
 mod lifecycle;
 mod list;
 mod one_off;
-mod owner;
 mod pause;
 mod repeats;
 mod restart_with;

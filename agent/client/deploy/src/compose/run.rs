@@ -321,7 +321,7 @@ pub(super) fn failed_start(service: &Service, reason: &str) -> Exit {
 }
 
 fn has_started(task: &Task) -> bool {
-    // A released node tells a failed start from a failed command only by this prefix, as Docker does.
+    // A node tells a failed start from a failed command only by this prefix, as Docker does.
     let has_failed_to_start = task.status.err.starts_with(START_FAILED_PREFIX);
     let has_ended = matches!(task.status.state, TaskState::Complete | TaskState::Failed);
     has_process(task) || has_ended && !has_failed_to_start

@@ -5,12 +5,11 @@ use super::deployed::DeployedProject;
 use super::leaderless;
 use crate::names::{check_name, full_name};
 use crate::project::Target;
-use crate::swarm::too_old;
+use crate::swarm::explain_docker;
 use skep_client::host::env_var;
 use skep_console::exit::{CliResult, Exit};
 use skep_console::sys;
 use skep_project::{Environment, NAME_VARIABLE, Project, Reading, project_name};
-use skep_types::bundle::BundleOrigin;
 use std::collections::BTreeSet;
 
 /// Selects a project. The default is that of the current directory.
@@ -115,7 +114,9 @@ impl Compose<'_> {
         let deployed = DeployedProject::read(self.client, &scope.name)?;
         scope.check_named(&deployed)?;
         if !deployed.nodes.is_empty() {
-            self.check_leader(&scope.name)?;
+            // The leader reports when the project's services have started or stopped.
+            let stack = self.client.inspect_stack(&scope.name);
+            stack.map_err(|error| explain_docker(self.client, error))?;
         }
         Ok((scope, deployed))
     }
@@ -127,17 +128,8 @@ impl Compose<'_> {
         // Some verbs go on to handle Ctrl-C, and the first request starts threads that stay.
         let _ = sys::without_signals(|| self.client.api_version());
         project.prepare(&name)?;
-        let target = Target::survey(self.client, &name, BundleOrigin::Compose, self.is_dry_run)?;
+        let target = Target::survey(self.client, &name, self.is_dry_run)?;
         Ok((project, target))
-    }
-
-    /// Fails unless the leader can report when the project's services have started or stopped.
-    fn check_leader(&self, project: &str) -> CliResult {
-        match self.client.inspect_stack(project) {
-            Ok(stack) if stack.knows_compose => Ok(()),
-            Err(error) if !error.is_not_found() => Err(error.into()),
-            _ => Err(too_old(self.client)),
-        }
     }
 }
 

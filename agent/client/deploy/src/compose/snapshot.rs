@@ -2,7 +2,6 @@
 //!
 //! Invariant: like a build, it packs no credential of a fleet.
 
-use super::owner::Owner;
 use skep_console::exit::{self, CliResult};
 use skep_console::sys::{self, ScratchFile};
 use skep_console::text::printable;
@@ -63,7 +62,6 @@ pub(super) fn removed(before: &Snapshot, now: &Snapshot) -> Snapshot {
 pub(super) fn pack(
     paths: &[&Path],
     target_of: impl Fn(&Path) -> String,
-    owner: Owner,
     passphrases: &KnownPassphrases,
 ) -> CliResult<ScratchFile> {
     let scratch = ScratchFile::create(&sys::temp_dir())?;
@@ -77,7 +75,7 @@ pub(super) fn pack(
             continue;
         };
         if !metadata.is_file() {
-            let mut entry = entry_of(name, owner, &metadata, &[]);
+            let mut entry = entry_of(name, &metadata, &[]);
             if metadata.is_symlink() {
                 entry.link = tar_path(&fs::read_link(path)?);
             }
@@ -99,7 +97,7 @@ pub(super) fn pack(
         let mut start = Vec::new();
         (&mut file).take(4).read_to_end(&mut start)?;
         tar.append(
-            &entry_of(name, owner, &metadata, &start),
+            &entry_of(name, &metadata, &start),
             start.as_slice().chain(file),
         )?;
     }
@@ -108,11 +106,11 @@ pub(super) fn pack(
 }
 
 /// `start` has a file's first bytes, which show a program on a system without modes.
-fn entry_of(name: &str, owner: Owner, metadata: &Metadata, start: &[u8]) -> Entry {
+fn entry_of(name: &str, metadata: &Metadata, start: &[u8]) -> Entry {
     let [mode, ..] = sys::mode_and_owner(metadata, start);
     Entry {
-        uid: owner.uid,
-        gid: owner.gid,
+        uid: 0,
+        gid: 0,
         mode: mode & 0o7777,
         ..Entry::of_metadata(name, metadata)
     }

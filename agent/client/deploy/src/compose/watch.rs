@@ -8,7 +8,6 @@ use super::Compose;
 use super::container::Container;
 use super::converge::{ConvergeOptions, CreateOptions};
 use super::deployed::DeployedProject;
-use super::owner::Owner;
 use super::snapshot::{self, Snapshot, Stamp};
 use super::wait::WaitOptions;
 use skep_client::Client;
@@ -378,9 +377,7 @@ impl Watch {
             };
             !(self.seen[*path].is_directory && !held.contains_key(*path) && is_link())
         });
-        // As in Compose, the files belong to the container's user, who must be able to delete them.
-        let owner = Owner::of_container(client, container.id())?;
-        let archive = snapshot::pack(&changed, |path| self.target_of(path), owner, passphrases)?;
+        let archive = snapshot::pack(&changed, |path| self.target_of(path), passphrases)?;
         let mut removal = Ok(());
         if !removed.is_empty() {
             let mut command = vec!["rm".to_owned(), "-rf".to_owned()];
@@ -393,7 +390,12 @@ impl Watch {
             removal = run_in(container, exec, &command);
         }
         let tar = Box::new(File::open(&archive.path)?);
-        client.upload_to_container(container.id(), "/", &UploadOptions::default(), tar)?;
+        // As in Compose, the files belong to the container's user, who must be able to delete them.
+        let options = UploadOptions {
+            copy_uid_gid: true,
+            ..UploadOptions::default()
+        };
+        client.upload_to_container(container.id(), "/", &options, tar)?;
 
         let mut held = self.seen.clone();
         if removal.is_err() {

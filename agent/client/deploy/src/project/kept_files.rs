@@ -26,9 +26,5 @@ fn try_to_send(target: &Target, mut files: ProjectFiles) -> CliResult {
             _ => client.info()?.swarm.node_id.as_str().into(),
         });
     }
-    match client.keep_project_files(&target.stack, &files, true) {
-        // A leader before 0.5.0 lacks the route. Each backup of its fleet warns that it has no Compose files.
-        Err(error) if error.is_not_found() => Ok(()),
-        sent => Ok(sent?),
-    }
+    Ok(client.keep_project_files(&target.stack, &files, true)?)
 }

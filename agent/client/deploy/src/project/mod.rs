@@ -311,7 +311,7 @@ pub(crate) fn load_files(
     packed: ProjectImages,
     names: &[&String],
 ) -> CliResult {
-    let mut target = Target::survey(client, stack, BundleOrigin::Compose, false)?;
+    let mut target = Target::survey(client, stack, false)?;
     let mut sent = packed.names();
     sent.retain(|name| names.contains(&name));
     let chosen = images::Chosen {

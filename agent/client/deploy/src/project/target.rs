@@ -2,23 +2,22 @@
 
 use crate::look::go_on_without;
 use crate::sources::node::{NodeSource, not_found_to_none};
-use crate::swarm::{found_swarm, is_docker, nodes, not_skep, services, too_old};
+use crate::swarm::{explain_docker, found_swarm, nodes, services};
 use skep_client::{Client, RequestError, RequestResult};
-use skep_console::exit::{self, CliResult, Exit};
+use skep_console::exit::{self, CliResult};
 use skep_console::slow_note::SlowNote;
 use skep_console::text::printable;
 use skep_control::model::{ServiceSpec, is_one_off};
 use skep_images::bundle::{ImageVariant, Recipient, Source, variants};
 use skep_images::{Descriptor, Digest, Error, Kind, Platform, Reference, Result};
 use skep_project::images::{Fleet, Release};
-use skep_types::bundle::{BundleOrigin, LatestLoad, StackImage};
+use skep_types::bundle::{LatestLoad, StackImage};
 use skep_types::image::image_in_spec;
 use skep_types::node::Node;
 use skep_types::service::Service;
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
-use std::rc::Rc;
 
 /// The most bytes of a layer's list of chunks.
 const CHUNK_LIST_BYTES_MAX: u64 = 64 << 20;
@@ -32,21 +31,14 @@ pub struct Target {
     pub(super) nodes: Vec<Node>,
     /// The stack's services.
     pub services: Vec<Service>,
-    /// The node is of 0.4.0 or later, so a request can name the swarm's images for it.
-    takes_pins: bool,
-    /// The node fetches the stack's images only once something is to be compared with them.
-    gathered: OnceCell<Gathered>,
+    /// The images that the stack runs now. The node fetches them only once something is to be compared
+    /// with them.
+    gathered: OnceCell<Vec<Release>>,
     /// The node has refused a delta.
     wants_whole_layers: bool,
 }
 
-/// The images that the stack runs now.
-struct Gathered {
-    source: Rc<DeployedImages>,
-    releases: Vec<Release>,
-}
-
-/// Their documents, which are equal to those of any other copy with the same ID.
+/// The documents of deployed images, which are equal to those of any other copy with the same ID.
 struct DeployedImages {
     node: NodeSource,
     images: Vec<StackImage>,
@@ -102,12 +94,7 @@ impl Target {
 
     /// Fails before anything is built if the node would refuse this client's deploy. A node that is in
     /// no swarm first founds one, except for a dry run.
-    pub fn survey(
-        client: &Client,
-        stack: &str,
-        origin: BundleOrigin,
-        is_dry_run: bool,
-    ) -> CliResult<Self> {
+    pub fn survey(client: &Client, stack: &str, is_dry_run: bool) -> CliResult<Self> {
         let mut nodes = nodes(client)?;
         if nodes.is_empty() && is_dry_run {
             exit::warn("This board is in no fleet, and would found its own.");
@@ -115,27 +102,18 @@ impl Target {
             nodes = found_swarm(client)?;
         }
         let platforms = platforms_of(client, &nodes)?;
-        let takes_pins = match client.latest_loads(&[]) {
-            Ok(_) => true,
-            Err(error) if error.is_not_found() && origin == BundleOrigin::Project => false,
-            Err(error) if error.is_not_found() => return Err(too_old(client)),
-            Err(error) => return Err(error.into()),
-        };
-        let target = Self {
+        // Only a skep node answers this, and only to a client that may deploy.
+        let loads = client.latest_loads(&[]);
+        loads.map_err(|error| explain_docker(client, error))?;
+        Ok(Self {
             client: Client::new(client.host().clone()),
             stack: stack.to_owned(),
             platforms,
             nodes,
             services: services(client, stack)?,
-            takes_pins,
             gathered: OnceCell::new(),
             wants_whole_layers: false,
-        };
-        if !takes_pins {
-            let images = gather_on_older_node(&target.client, stack)?;
-            target.gathered.get_or_init(|| target.describe(images));
-        }
-        Ok(target)
+        })
     }
 
     pub fn service(&self, name: &str) -> Option<&Service> {
@@ -151,14 +129,14 @@ impl Target {
         others.map(|spec| spec.name.clone()).collect()
     }
 
-    fn gathered(&self) -> &Gathered {
+    fn gathered(&self) -> &[Release] {
         self.gathered.get_or_init(|| {
             let images = gather_images(&self.client, &self.stack);
             self.describe(images.unwrap_or_else(|error| without_images(&error)))
         })
     }
 
-    fn describe(&self, images: Vec<StackImage>) -> Gathered {
+    fn describe(&self, images: Vec<StackImage>) -> Vec<Release> {
         let source = DeployedImages::new(&self.client, images);
         let mut releases = Vec::new();
         for image in &source.images {
@@ -178,8 +156,7 @@ impl Target {
                 ),
             }
         }
-        let source = Rc::new(source);
-        Gathered { source, releases }
+        releases
     }
 
     /// Forgets the layers that deltas are made from, so that the next bundle has whole layers.
@@ -205,22 +182,6 @@ fn without_images(error: &RequestError) -> Vec<StackImage> {
     Vec::new()
 }
 
-/// For a node before 0.4.0, this request also shows whether it would take the deploy.
-fn gather_on_older_node(client: &Client, stack: &str) -> CliResult<Vec<StackImage>> {
-    match gather_images(client, stack) {
-        Ok(images) => Ok(images),
-        Err(error) if error.is_not_found() && is_docker(client)? => Err(not_skep(client)),
-        Err(error) if error.is_not_found() => Err(Exit::failure(format!(
-            "{} is no skep node, or an older one than \"skep up\" needs: upgrade it with \"skep swarm \
-             upgrade\", or use \"skep stack deploy --compose\"",
-            client.host()
-        ))),
-        // The node would refuse this client's deploy too, but only after the build.
-        Err(error) if error.status == Some(403) => Err(error.into()),
-        Err(error) => Ok(without_images(&error)),
-    }
-}
-
 fn failed(error: RequestError) -> Error {
     Error::internal(error.to_string())
 }
@@ -228,10 +189,6 @@ fn failed(error: RequestError) -> Error {
 impl Fleet for Target {
     fn node_platforms(&self) -> &[Platform] {
         &self.platforms
-    }
-
-    fn takes_pins(&self) -> bool {
-        self.takes_pins
     }
 
     fn running(&self, image: &str) -> Option<Digest> {
@@ -246,9 +203,6 @@ impl Fleet for Target {
     }
 
     fn latest_loads(&self, images: &[&String]) -> CliResult<BTreeMap<String, LatestLoad>> {
-        if !self.takes_pins {
-            return Ok(BTreeMap::new());
-        }
         let loads = self.client.latest_loads(images)?;
         Ok(loads
             .into_iter()
@@ -257,17 +211,12 @@ impl Fleet for Target {
     }
 
     fn releases(&self) -> &[Release] {
-        &self.gathered().releases
-    }
-
-    fn release_source(&self) -> Rc<dyn Source> {
-        self.gathered().source.clone()
+        self.gathered()
     }
 
     fn variants_of(&self, image: &str, digest: Digest) -> CliResult<Vec<ImageVariant>> {
-        let gathered = self.gathered();
-        if let Some(release) = gathered
-            .releases
+        if let Some(release) = self
+            .gathered()
             .iter()
             .find(|release| release.digest == digest)
         {
@@ -308,7 +257,7 @@ impl Recipient for Target {
         if self.wants_whole_layers {
             return Vec::new();
         }
-        let releases = self.gathered().releases.iter();
+        let releases = self.gathered().iter();
         let variants = releases.flat_map(|release| &release.variants);
         let layers = variants.flat_map(|variant| variant.diff_ids.iter().copied());
         layers.collect::<BTreeSet<_>>().into_iter().collect()

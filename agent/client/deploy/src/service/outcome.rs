@@ -29,7 +29,7 @@ impl Tasks {
         if !last.is_empty() {
             match list(client, service, &["_final"]) {
                 Ok(tasks) => last = tasks,
-                // dockerd and released leaders lack the filter.
+                // dockerd lacks the filter.
                 Err(error) if error.status == Some(400) => {
                     last.retain(|task| is_evidently_last(task, &all));
                 }
@@ -154,7 +154,7 @@ pub(super) fn is_updating(service: &Service) -> bool {
 
 /// Returns the failure of an update, with the error of the task that its `message` ends in.
 ///
-/// Docker's API has no field for that task: dockerd and released leaders name it only in this message.
+/// Docker's API has no field for that task: the daemon names it only in this message.
 pub(super) fn update_failure(client: &Client, what: &str, message: &str) -> Exit {
     let id = message.split_once(" task ").map(|(_, rest)| rest);
     let id = id.and_then(|rest| rest.split(|c: char| !c.is_ascii_alphanumeric()).next());

@@ -7,7 +7,6 @@ use super::{Options, ResolveImage, stepwise};
 use crate::look::if_supported;
 use crate::rollout::{Accepted, Screen};
 use crate::service::WaitOptions;
-use crate::swarm::all_volumes;
 use skep_bundle::{pin, specs};
 use skep_client::Client;
 use skep_client::filters::Filters;
@@ -49,20 +48,17 @@ impl<'a> Deployment<'a> {
     ) -> CliResult<Self> {
         check::prepare(&mut definition.specs);
         let Definition { stack, specs, .. } = &definition;
-        let state = if_supported(client.inspect_stack(stack))?;
-        let is_atomic = state.is_some();
+        let is_atomic = if_supported(client.inspect_stack(stack))?.is_some();
         check_external_networks(client, specs)?;
         let containers = specs
             .services
             .iter()
             .map(|spec| &spec.task_template.container_spec);
         let mut mounts = containers.flat_map(|container| &container.mounts);
-        if state.is_some_and(|state| !state.guards_data) {
-            guard_data(client, stack, specs)?;
-        } else if !is_atomic && mounts.any(|mount| mount.project().is_some()) {
+        if !is_atomic && mounts.any(|mount| mount.project().is_some()) {
             return Err(Exit::failure(
-                "the project's files need access to the swarm, and skep 0.3.0 or later on its nodes: \
-                 upgrade them, or copy the files there and use --project-files=false",
+                "the project's files need a skep node with access to the swarm: use a manager, \
+                 or copy the files there and use --project-files=false",
             ));
         }
         let mut this = Self {
@@ -84,8 +80,8 @@ impl<'a> Deployment<'a> {
         if !this.is_atomic {
             if options.rolls_back_on_failure {
                 return Err(Exit::failure(
-                    "--rollback-on-failure needs access to the swarm, and skep 0.3.0 or later on \
-                     this node and the leader: upgrade them, or deploy with --rollback-on-failure=false",
+                    "--rollback-on-failure needs a skep node with access to the swarm: use a manager, \
+                     or deploy with --rollback-on-failure=false",
                 ));
             }
             stepwise::validate(client, &this.definition.specs)?;
@@ -219,16 +215,6 @@ fn check_external_networks(client: &Client, specs: &Specs) -> CliResult {
             Err(error) => return Err(error.into()),
         };
         specs::check_external_network(name, scope.as_deref())?;
-    }
-    Ok(())
-}
-
-/// An older leader leaves this guard to its clients.
-fn guard_data(client: &Client, stack: &str, specs: &Specs) -> CliResult {
-    let deployed = client.services(&Filters::of_stack(stack))?;
-    let volumes = all_volumes(client)?;
-    for warning in specs::guard_data(stack, specs, &deployed, &volumes)? {
-        exit::warn(&warning);
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ mod rollback;
 mod stepwise;
 
 pub use removal::{ObjectKind, StackObject, list_objects, remove};
-pub use rollback::{explain_missing_history, wait_for_restarts};
+pub use rollback::wait_for_restarts;
 
 use crate::project_files;
 use crate::rollout::Accepted;

@@ -1,25 +1,14 @@
 //! What a stack's rollback needs beside the leader's verdict.
 
+use skep_client::Client;
 use skep_client::wait::Wait;
-use skep_client::{Client, RequestError};
 use skep_console::Interrupt;
-use skep_console::exit::{self, CliResult, Exit};
+use skep_console::exit::{self, CliResult};
 use skep_console::text::printable;
 use std::time::Duration;
 
 /// How long a rollback with data waits for tasks to start again.
 const RESTART_TIME: Duration = Duration::from_secs(15);
-
-/// Explains the response of a daemon that lacks the stack routes.
-pub fn explain_missing_history(error: RequestError) -> Exit {
-    if error.is_not_found() {
-        Exit::failure(
-            "this swarm keeps no history of stacks: this node and the leader need skep 0.3.0 or later",
-        )
-    } else {
-        error.into()
-    }
-}
 
 /// Waits for the tasks that a restore has stopped. The leader's verdict covers only the services
 /// whose spec the rollback has changed.

@@ -286,9 +286,9 @@ fn bundle_deploy() {
 }
 
 #[test]
-fn bundle_deploy_to_an_older_node() {
+fn bundle_deploy_in_steps() {
     let node = Node {
-        lacks_bundle_route: true,
+        finds_stacks_oversize: true,
         ..Node::default()
     };
     check_two_releases(Owner::new(Way::Bundle), node);

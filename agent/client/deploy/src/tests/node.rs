@@ -38,7 +38,8 @@ pub(super) struct Node {
     pub(super) is_in_no_swarm: bool,
     /// The client runs on the board.
     pub(super) sees_project: bool,
-    pub(super) lacks_bundle_route: bool,
+    /// It finds each bundle's stack too large for the route that deploys bundles.
+    pub(super) finds_stacks_oversize: bool,
     pub(super) lacks_stack_routes: bool,
     /// The node whose Docker has the project's volume and image.
     pub(super) docker_node: Option<&'static str>,
@@ -156,7 +157,13 @@ impl Node {
                     })
                 }))
             }
-            ["bundles", "deploy"] if self.lacks_bundle_route => Reply::error(404, "page not found"),
+            ["bundles", "deploy"] if self.finds_stacks_oversize => {
+                let failure = skep_types::bundle::Failure::new(
+                    skep_types::bundle::Cause::Oversize,
+                    "it is too large",
+                );
+                Reply::json(&skep_types::bundle::DeployEvent::Failed(failure))
+            }
             ["bundles", "deploy"] => Reply::json(&self.deploy_bundle(&request.body)),
             ["bundles"] => {
                 self.load_bundle(&request.body);
@@ -346,7 +353,6 @@ impl Node {
             services: names
                 .map(|name| (name.clone(), ServiceProgress::default()))
                 .collect(),
-            guards_data: !self.lacks_bundle_route,
             ..Stack::default()
         };
         stack.history.rollout.revision = revision.number;

@@ -177,7 +177,7 @@ secrets:
             options.origin = BundleOrigin::Project;
             options.images.default_pull = PullPolicy::Newer;
         }
-        let mut target = Target::survey(client, STACK, options.origin, self.is_dry_run)?;
+        let mut target = Target::survey(client, STACK, self.is_dry_run)?;
         let mut project = self.load()?;
         project.prepare(STACK)?;
         let mut screen = Screen::for_compose(client, true);

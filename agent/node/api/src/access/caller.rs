@@ -1,7 +1,7 @@
 //! The identity of a request's sender, and the header that carries it in a forwarded request.
 //!
-//! Invariant: the header is accepted only from a manager that also lists it in `Connection`. Older
-//! nodes pass on a client's unknown headers, but never that one.
+//! Invariant: the header is accepted only from a manager that also lists it in `Connection`. A node
+//! passes on a client's unknown headers, but never that one.
 
 use hyper::header::{CONNECTION, HeaderMap, HeaderValue};
 use skep_backend::SwarmView;

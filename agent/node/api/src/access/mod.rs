@@ -1,7 +1,7 @@
 //! Decides whether a request's sender may use its route.
 //!
 //! Invariant: a reader's or an operator's request is forwarded under [`RESTRICTED_PREFIX`]. A node
-//! that knows no roles, and would serve it with the forwarding manager's rights, has no such path.
+//! that cannot tell the key's role refuses it there, and does not use the forwarding manager's rights.
 
 mod caller;
 pub(crate) mod keys;
@@ -12,14 +12,13 @@ mod tests;
 pub(crate) use caller::{CALLER_HEADER, Caller};
 
 use crate::http::request::{Origin, RawRequest};
-use crate::http::response::Reply;
-use hyper::StatusCode;
 use skep_base::error::{Error, Result};
 use skep_control::model::{NodeId, WORKER_ACCESS_REMEDY};
 use table::{ROWS, Row, Workers};
 
 pub(crate) const RESTRICTED_PREFIX: &str = "/skep/v1/restricted";
-/// Marks the response to a request under that prefix, from a node that understood it.
+/// Marks the response to a request under that prefix. A manager of 0.5.0 takes a 404 without it for
+/// that of an older node.
 pub(crate) const RESTRICTED_HEADER: &str = "skep-restricted";
 
 /// Marks the requests of a connection from a manager, which may vouch for their callers.
@@ -132,19 +131,5 @@ fn check(
     Err(format!(
         "for clients of workers ({setting}): use a manager or an access key, or \
          {WORKER_ACCESS_REMEDY}"
-    ))
-}
-
-/// Explains the `page not found` of a node that does not know [`RESTRICTED_PREFIX`].
-pub(crate) fn explain_older_node(reply: Reply) -> Result<Reply> {
-    let knows_roles = [RESTRICTED_HEADER, skep_types::routing::NODE_HEADER]
-        .iter()
-        .any(|name| reply.headers().contains_key(*name));
-    if reply.status() != StatusCode::NOT_FOUND || knows_roles {
-        return Ok(reply);
-    }
-    Err(Error::unavailable(
-        "the node that must answer runs an older skep, which knows no roles: finish the swarm's \
-         upgrade, or use an admin key",
     ))
 }

@@ -1,4 +1,7 @@
 //! Every route, with the least role that may use it. A route without a row is refused.
+//!
+//! A row that ends with `internal` is a route between skep's own programs. The manual leaves it out,
+//! and it may change once no supported version uses it. Users' programs may rely on all others.
 
 use skep_control::model::access_key::Role;
 
@@ -24,10 +27,14 @@ pub(super) struct Row {
     pub(super) section: &'static str,
     #[cfg(test)]
     pub(super) summary: &'static str,
+    #[cfg(test)]
+    pub(super) is_internal: bool,
 }
 
 macro_rules! rows {
-    ($($section:literal { $($method:ident $pattern:literal $role:ident $workers:ident $summary:literal;)* })*) => {
+    (@is_internal) => { false };
+    (@is_internal internal) => { true };
+    ($($section:literal { $($method:ident $pattern:literal $role:ident $workers:ident $summary:literal $($mark:ident)?;)* })*) => {
         &[$($(Row {
             method: stringify!($method),
             pattern: $pattern,
@@ -37,6 +44,8 @@ macro_rules! rows {
             section: $section,
             #[cfg(test)]
             summary: $summary,
+            #[cfg(test)]
+            is_internal: rows!(@is_internal $($mark)?),
         },)*)*]
     };
 }
@@ -52,7 +61,7 @@ pub(super) static ROWS: &[Row] = rows! {
         GET "/events" Reader Read "Stream events";
         POST "/skep/v1/clock" Admin Full "Set the node's clock";
         POST "/skep/v1/blink" Operator Full "Make the board's LED flash";
-        POST "/skep/v1/shell" Admin Full "Run a root shell on the board's own system";
+        POST "/skep/v1/shell" Admin Full "Run a root shell on the board's own system" internal;
         POST "/auth" Admin Full "Check a registry login";
     }
     "The swarm" {
@@ -64,53 +73,53 @@ pub(super) static ROWS: &[Row] = rows! {
         POST "/swarm/unlock" Admin Full "Unlock a manager";
         GET "/swarm/unlockkey" Admin Full "Show the unlock key";
         GET "/skep/v1/swarm/join-tokens/{role}" Admin Full "Show what is left of a token's limits";
-        GET "/skep/v1/swarm/backup" Admin Full "Download a backup";
-        GET "/skep/v1/swarm/backup/images" Admin Full "List the images that a backup needs";
-        POST "/skep/v1/swarm/backup/images" Admin Full "Fetch one of them to this manager";
-        POST "/skep/v1/swarm/backup/archive" Admin Full "Download a backup's images";
-        GET "/skep/v1/swarm/backup/outline" Admin Full "List the tags and blobs of one of those images";
+        GET "/skep/v1/swarm/backup" Admin Full "Download a backup" internal;
+        GET "/skep/v1/swarm/backup/images" Admin Full "List the images that a backup needs" internal;
+        POST "/skep/v1/swarm/backup/images" Admin Full "Fetch one of them to this manager" internal;
+        POST "/skep/v1/swarm/backup/archive" Admin Full "Download a backup's images" internal;
+        GET "/skep/v1/swarm/backup/outline" Admin Full "List the tags and blobs of one of those images" internal;
         GET "/skep/v1/swarm/backup/schedule" Admin Full "Show the nightly backup";
-        POST "/skep/v1/swarm/backup/schedule" Admin Full "Set, start or end the nightly backup";
-        GET "/skep/v1/backups/directory" Admin Full "Describe a directory of this node for nightly backups";
-        GET "/skep/v1/backups/file" Admin Full "Download a file of those backups";
-        POST "/skep/v1/backups/file" Admin Full "Upload one";
-        DELETE "/skep/v1/backups/file" Admin Full "Remove one";
-        GET "/skep/v1/swarm/backup/volumes" Admin Full "List the volumes that a backup needs";
-        GET "/skep/v1/swarm/backup/recording" Admin Full "Download one instant of some of them";
+        POST "/skep/v1/swarm/backup/schedule" Admin Full "Set, start or end the nightly backup" internal;
+        GET "/skep/v1/backups/directory" Admin Full "Describe a directory of this node for nightly backups" internal;
+        GET "/skep/v1/backups/file" Admin Full "Download a file of those backups" internal;
+        POST "/skep/v1/backups/file" Admin Full "Upload one" internal;
+        DELETE "/skep/v1/backups/file" Admin Full "Remove one" internal;
+        GET "/skep/v1/swarm/backup/volumes" Admin Full "List the volumes that a backup needs" internal;
+        GET "/skep/v1/swarm/backup/recording" Admin Full "Download one instant of some of them" internal;
         GET "/skep/v1/swarm/backup/latest" Reader Read "Show the last backup's age";
-        POST "/skep/v1/swarm/backup/latest" Admin Full "Record that a backup was written";
-        POST "/skep/v1/swarm/restore" Admin Full "Restore a backup";
-        POST "/skep/v1/swarm/restore/begin" Admin Full "Begin to restore a backup with volumes";
-        POST "/skep/v1/swarm/restore/volumes" Admin Full "Upload some of its volumes";
-        POST "/skep/v1/swarm/restore/finish" Admin Full "Create its volumes and its swarm";
-        POST "/skep/v1/swarm/restore/cancel" Admin Full "Delete its uploaded volumes";
+        POST "/skep/v1/swarm/backup/latest" Admin Full "Record that a backup was written" internal;
+        POST "/skep/v1/swarm/restore" Admin Full "Restore a backup" internal;
+        POST "/skep/v1/swarm/restore/begin" Admin Full "Begin to restore a backup with volumes" internal;
+        POST "/skep/v1/swarm/restore/volumes" Admin Full "Upload some of its volumes" internal;
+        POST "/skep/v1/swarm/restore/finish" Admin Full "Create its volumes and its swarm" internal;
+        POST "/skep/v1/swarm/restore/cancel" Admin Full "Delete its uploaded volumes" internal;
         GET "/skep/v1/data" Reader Full "List the paths and restore points with data";
-        GET "/skep/v1/data/sources" Admin Full "Look for the sources of read-only mounts on a node";
-        POST "/skep/v1/data/replace/look" Admin Full "Describe what a node has in the place of a backup's data";
-        POST "/skep/v1/data/replace/begin" Admin Full "Begin to put a backup's data on a node of a running swarm";
-        POST "/skep/v1/data/replace/stage" Admin Full "Upload some of that data";
-        POST "/skep/v1/data/replace/finish" Admin Full "Put it in place";
-        POST "/skep/v1/data/replace/cancel" Admin Full "Delete what was uploaded";
-        POST "/skep/v1/data/restore" Admin Full "Have the leader finish a restore whose data is uploaded";
-        GET "/skep/v1/data/restore" Admin Full "Show that restore's progress";
-        DELETE "/skep/v1/data/restore" Admin Full "Forget it once it has ended";
-        GET "/skep/v1/swarm/position" Reader Own "Show this node's log position";
-        GET "/skep/v1/swarm/position/leader" Reader Full "Show the leader's log position";
+        GET "/skep/v1/data/sources" Admin Full "Look for the sources of read-only mounts on a node" internal;
+        POST "/skep/v1/data/replace/look" Admin Full "Describe what a node has in the place of a backup's data" internal;
+        POST "/skep/v1/data/replace/begin" Admin Full "Begin to put a backup's data on a node of a running swarm" internal;
+        POST "/skep/v1/data/replace/stage" Admin Full "Upload some of that data" internal;
+        POST "/skep/v1/data/replace/finish" Admin Full "Put it in place" internal;
+        POST "/skep/v1/data/replace/cancel" Admin Full "Delete what was uploaded" internal;
+        POST "/skep/v1/data/restore" Admin Full "Have the leader finish a restore whose data is uploaded" internal;
+        GET "/skep/v1/data/restore" Admin Full "Show that restore's progress" internal;
+        DELETE "/skep/v1/data/restore" Admin Full "Forget it once it has ended" internal;
+        GET "/skep/v1/swarm/position" Reader Own "Show this node's log position" internal;
+        GET "/skep/v1/swarm/position/leader" Reader Full "Show the leader's log position" internal;
         GET "/skep/v1/history" Reader Full "Merge the histories of all nodes";
-        GET "/skep/v1/history/node" Reader Read "Read one node's history";
+        GET "/skep/v1/history/node" Reader Read "Read one node's history" internal;
         GET "/skep/v1/overview" Reader Read "Stream nodes, services and tasks";
         GET "/skep/v1/addresses" Reader Full "List floating addresses";
         GET "/skep/v1/conditions" Reader Read "List what is wrong with the swarm";
         POST "/skep/v1/alerts" Admin Full "Set the webhook and the heartbeat URL";
         POST "/skep/v1/alerts/test" Operator Full "Send a test alert and a heartbeat";
-        POST "/skep/v1/alerts/sent" Admin Full "Between managers: have the leader resolve alerts";
-        GET "/skep/v1/catalog" Admin Own "Get the catalogue for a node's tasks";
+        POST "/skep/v1/alerts/sent" Admin Full "Have the leader resolve alerts" internal;
+        GET "/skep/v1/catalog" Admin Own "Get the catalogue for a node's tasks" internal;
         GET "/skep/v1/data-path" Reader Full "Test the overlay's path to each node";
-        GET "/skep/v1/data-path/echo" Reader Read "Take part in that test";
+        GET "/skep/v1/data-path/echo" Reader Read "Take part in that test" internal;
     }
     "Access keys" {
         GET "/skep/v1/access" Admin Full "List access keys";
-        POST "/skep/v1/access" Admin Full "Register an access key";
+        POST "/skep/v1/access" Admin Full "Register an access key" internal;
         DELETE "/skep/v1/access/{name}" Admin Full "Revoke an access key";
     }
     "Nodes" {
@@ -124,26 +133,26 @@ pub(super) static ROWS: &[Row] = rows! {
         GET "/skep/v1/nodes/{id}/logs" Operator Full "Stream the log of a node's agent";
         POST "/skep/v1/nodes/{id}/reboot" Operator Full "Reboot a node's machine";
         POST "/skep/v1/nodes/{id}/poweroff" Admin Full "Halt a node's machine";
-        POST "/skep/v1/reboots" Admin Full "Between managers: ask the leader before a reboot";
+        POST "/skep/v1/reboots" Admin Full "Ask the leader before a reboot" internal;
         GET "/skep/v1/vitals" Reader Read "Measure nodes' machines";
     }
     "Upgrades" {
         GET "/skep/v1/upgrade" Reader Full "Show the upgrade's progress";
-        POST "/skep/v1/upgrade" Admin Full "Start an upgrade";
-        POST "/skep/v1/upgrade/archives/{digest}" Admin Full "Upload a release archive";
-        POST "/skep/v1/upgrade/verify" Admin Full "Verify a release's signature";
-        POST "/skep/v1/upgrade/resume" Admin Full "Resume the upgrade";
-        POST "/skep/v1/upgrade/cancel" Admin Full "Cancel the upgrade";
-        POST "/skep/v1/upgrade/order" Admin Full "Tell a node to upgrade";
+        POST "/skep/v1/upgrade" Admin Full "Start an upgrade" internal;
+        POST "/skep/v1/upgrade/archives/{digest}" Admin Full "Upload a release archive" internal;
+        POST "/skep/v1/upgrade/verify" Admin Full "Verify a release's signature" internal;
+        POST "/skep/v1/upgrade/resume" Admin Full "Resume the upgrade" internal;
+        POST "/skep/v1/upgrade/cancel" Admin Full "Cancel the upgrade" internal;
+        POST "/skep/v1/upgrade/order" Admin Full "Tell a node to upgrade" internal;
     }
     "The boards' systems" {
         GET "/skep/v1/os" Reader Full "List each board's model, system and kernel";
-        GET "/skep/v1/os/inventory" Reader Full "The same for this board";
+        GET "/skep/v1/os/inventory" Reader Full "The same for this board" internal;
         GET "/skep/v1/os/update" Reader Full "Show the OS update's progress";
-        POST "/skep/v1/os/update" Admin Full "Start an OS update";
-        POST "/skep/v1/os/update/resume" Admin Full "Resume the OS update";
-        POST "/skep/v1/os/update/cancel" Admin Full "Cancel the OS update";
-        POST "/skep/v1/os/order" Admin Full "Between nodes: give a board its OS release";
+        POST "/skep/v1/os/update" Admin Full "Start an OS update" internal;
+        POST "/skep/v1/os/update/resume" Admin Full "Resume the OS update" internal;
+        POST "/skep/v1/os/update/cancel" Admin Full "Cancel the OS update" internal;
+        POST "/skep/v1/os/order" Admin Full "Give a board its OS release" internal;
     }
     "Services and tasks" {
         GET "/services" Reader Read "List services";
@@ -155,38 +164,36 @@ pub(super) static ROWS: &[Row] = rows! {
         GET "/tasks" Reader Read "List tasks";
         GET "/tasks/{id}" Reader Read "Inspect a task";
         GET "/tasks/{id}/logs" Operator Full "Stream a task's log";
-        GET "/skep/v1/services/{id}/logs" Operator Full "List the sources of a service's logs";
-        GET "/skep/v1/tasks/{id}/logs" Operator Full "List the source of a task's log";
-        GET "/skep/v1/containers/{id}/logs" Operator Full "Stream one such source";
-        GET "/skep/v1/places/{id}" Reader Full "Find the node of a task or container";
+        GET "/skep/v1/services/{id}/logs" Operator Full "List the sources of a service's logs" internal;
+        GET "/skep/v1/tasks/{id}/logs" Operator Full "List the source of a task's log" internal;
+        GET "/skep/v1/containers/{id}/logs" Operator Full "Stream one such source" internal;
+        GET "/skep/v1/places/{id}" Reader Full "Find the node of a task or container" internal;
     }
     "Stacks and bundles" {
         GET "/skep/v1/stacks/{name}" Reader Full "Show a stack's revisions and progress";
         GET "/skep/v1/stacks/{name}/timeline" Reader Full "List its releases, restore points, backups, failovers and kept files";
-        GET "/skep/v1/kept-files" Admin Full "List the files that this node has set aside";
-        POST "/skep/v1/stacks/{name}/deploy" Admin Full "Deploy a stack";
+        GET "/skep/v1/kept-files" Admin Full "List the files that this node has set aside" internal;
+        POST "/skep/v1/stacks/{name}/deploy" Admin Full "Deploy a stack" internal;
         POST "/skep/v1/stacks/{name}/rollback" Admin Full "Roll a stack back";
-        POST "/skep/v1/stacks/{name}/images" Admin Full "Fetch a stack's images to this node";
-        POST "/skep/v1/stacks/{name}/files" Admin Full "Store a project's Compose files and env files for its backups";
-        GET "/skep/v1/directory" Admin Full "Identify a directory of this node";
-        GET "/skep/v1/packed-credentials" Reader Full "List the credentials among services' packed files";
-        POST "/skep/v1/bundles/deploy" Admin Any "Deploy a bundle; a restricted worker only a signed one";
-        POST "/skep/v1/bundles" Admin Full "Load a bundle's images";
-        POST "/skep/v1/bundles/secrets/check" Admin Full "Check that a bundle's secrets decrypt";
-        POST "/skep/v1/bundles/passphrase" Admin Full "Replace the passphrase of bundles' secrets";
-        GET "/skep/v1/bundles/marker" Admin Any "Ask whether a bundle was deployed";
-        POST "/skep/v1/bundles/relay/images" Admin Any "For older workers: load a signed bundle's images";
-        POST "/skep/v1/bundles/relay/deploy" Admin Any "For older workers: deploy a signed bundle";
-        POST "/skep/v1/site" Admin Full "Make the swarm a site";
-        DELETE "/skep/v1/site" Admin Full "End that";
-        GET "/skep/v1/site/status" Admin Any "For a stick: show what the site's order needs";
-        POST "/skep/v1/site/order" Admin Any "For a stick: store a signed order";
-        POST "/skep/v1/site/blob" Admin Any "For a stick: store a file that the order names";
-        POST "/skep/v1/site/report" Admin Any "For a stick: get a sealed report";
-        POST "/skep/v1/blobs/missing" Admin Full "Ask which blobs an upload must contain";
-        POST "/skep/v1/blobs/begun" Admin Full "Ask where an upload resumes";
-        GET "/skep/v1/blobs/{digest}" Admin Full "Download a blob";
-        GET "/skep/v1/blobs/{digest}/chunks" Admin Full "List a layer's chunks";
+        POST "/skep/v1/stacks/{name}/images" Admin Full "Fetch a stack's images to this node" internal;
+        POST "/skep/v1/stacks/{name}/files" Admin Full "Store a project's Compose files and env files for its backups" internal;
+        GET "/skep/v1/directory" Admin Full "Identify a directory of this node" internal;
+        GET "/skep/v1/packed-credentials" Reader Full "List the credentials among services' packed files" internal;
+        POST "/skep/v1/bundles/deploy" Admin Any "Deploy a bundle; a restricted worker only a signed one" internal;
+        POST "/skep/v1/bundles" Admin Full "Load a bundle's images" internal;
+        POST "/skep/v1/bundles/secrets/check" Admin Full "Check that a bundle's secrets decrypt" internal;
+        POST "/skep/v1/bundles/passphrase" Admin Full "Replace the passphrase of bundles' secrets" internal;
+        GET "/skep/v1/bundles/marker" Admin Any "Ask whether a bundle was deployed" internal;
+        POST "/skep/v1/site" Admin Full "Make the swarm a site" internal;
+        DELETE "/skep/v1/site" Admin Full "End that" internal;
+        GET "/skep/v1/site/status" Admin Any "For a stick: show what the site's order needs" internal;
+        POST "/skep/v1/site/order" Admin Any "For a stick: store a signed order" internal;
+        POST "/skep/v1/site/blob" Admin Any "For a stick: store a file that the order names" internal;
+        POST "/skep/v1/site/report" Admin Any "For a stick: get a sealed report" internal;
+        POST "/skep/v1/blobs/missing" Admin Full "Ask which blobs an upload must contain" internal;
+        POST "/skep/v1/blobs/begun" Admin Full "Ask where an upload resumes" internal;
+        GET "/skep/v1/blobs/{digest}" Admin Full "Download a blob" internal;
+        GET "/skep/v1/blobs/{digest}/chunks" Admin Full "List a layer's chunks" internal;
     }
     "Secrets and configs" {
         GET "/secrets" Admin Full "List secrets";
@@ -202,8 +209,8 @@ pub(super) static ROWS: &[Row] = rows! {
     }
     "Containers" {
         GET "/containers/json" Reader Full "List containers";
-        GET "/skep/v1/task-containers" Reader Full "List the containers of this node's tasks, for a project's socket on another node";
-        GET "/skep/v1/task-containers/events" Admin Full "Stream their events";
+        GET "/skep/v1/task-containers" Reader Full "List the containers of this node's tasks, for a project's socket on another node" internal;
+        GET "/skep/v1/task-containers/events" Admin Full "Stream their events" internal;
         POST "/containers/create" Admin Full "Create a container";
         POST "/containers/prune" Admin Full "Remove stopped containers";
         GET "/containers/{id}/json" Reader Full "Inspect a container";
@@ -215,8 +222,8 @@ pub(super) static ROWS: &[Row] = rows! {
         HEAD "/containers/{id}/archive" Admin Full "Describe a path in a container";
         GET "/containers/{id}/archive" Admin Full "Copy files out of a container";
         PUT "/containers/{id}/archive" Admin Full "Copy files into a container";
-        GET "/skep/v1/containers/{id}/written-files" Admin Full "List what a container wrote into its project mounts";
-        POST "/skep/v1/containers/{id}/fetched-files" Admin Full "Record which of those files the project has got";
+        GET "/skep/v1/containers/{id}/written-files" Admin Full "List what a container wrote into its project mounts" internal;
+        POST "/skep/v1/containers/{id}/fetched-files" Admin Full "Record which of those files the project has got" internal;
         POST "/containers/{id}/start" Admin Full "Start a container";
         POST "/containers/{id}/stop" Admin Full "Stop a container";
         POST "/containers/{id}/restart" Admin Full "Restart a container";
@@ -243,7 +250,7 @@ pub(super) static ROWS: &[Row] = rows! {
         GET "/images/search" Admin Full "Search a registry";
         POST "/images/create" Admin Full "Pull or import an image";
         POST "/images/load" Admin Full "Load images";
-        POST "/skep/v1/docker/copy-image" Admin Full "Load an image of the Docker daemon on the node's machine";
+        POST "/skep/v1/docker/copy-image" Admin Full "Load an image of the Docker daemon on the node's machine" internal;
         POST "/images/prune" Admin Full "Remove unused images";
         POST "/images/{name...}/tag" Admin Full "Tag an image";
         POST "/images/{name...}/push" Admin Full "Push an image";
@@ -251,7 +258,7 @@ pub(super) static ROWS: &[Row] = rows! {
         POST "/commit" Admin Full "Create an image from a container";
         GET "/distribution/{name...}/json" Admin Full "Resolve an image's digest";
         GET "/skep/v1/images/copies" Reader Full "List the copies of the swarm's images";
-        POST "/skep/v1/images/loads" Admin Full "Ask which images some tags mean in the swarm";
+        POST "/skep/v1/images/loads" Admin Full "Ask which images some tags mean in the swarm" internal;
         POST "/skep/v1/images/prefetch" Admin Full "Send images to nodes";
         POST "/skep/v1/images/verify" Admin Full "Verify this node's images";
     }
@@ -263,11 +270,11 @@ pub(super) static ROWS: &[Row] = rows! {
         DELETE "/networks/{id}" Admin Full "Remove a network";
         POST "/networks/{id}/connect" Admin Full "Connect a container";
         POST "/networks/{id}/disconnect" Admin Full "Disconnect a container";
-        GET "/skep/v1/networks" Reader ReadOrOwn "List the swarm's networks";
-        POST "/skep/v1/networks" Admin Full "Create a swarm network";
-        DELETE "/skep/v1/networks/{id}" Admin Full "Remove a swarm network";
-        POST "/skep/v1/attachments" Admin Own "Allocate a container's overlay address";
-        DELETE "/skep/v1/attachments/{id}" Admin Own "Release that address";
+        GET "/skep/v1/networks" Reader ReadOrOwn "List the swarm's networks" internal;
+        POST "/skep/v1/networks" Admin Full "Create a swarm network" internal;
+        DELETE "/skep/v1/networks/{id}" Admin Full "Remove a swarm network" internal;
+        POST "/skep/v1/attachments" Admin Own "Allocate a container's overlay address" internal;
+        DELETE "/skep/v1/attachments/{id}" Admin Own "Release that address" internal;
     }
     "Volumes" {
         GET "/volumes" Reader Full "List volumes";
@@ -275,24 +282,24 @@ pub(super) static ROWS: &[Row] = rows! {
         POST "/volumes/prune" Admin Full "Remove unused volumes";
         GET "/volumes/{name}" Reader Full "Inspect a volume";
         DELETE "/volumes/{name}" Admin Full "Remove a volume";
-        POST "/skep/v1/docker/survey" Admin Full "List what the Docker daemon on the node's machine has of a project";
-        POST "/skep/v1/docker/copy-volume" Admin Full "Copy a volume of that daemon";
+        POST "/skep/v1/docker/survey" Admin Full "List what the Docker daemon on the node's machine has of a project" internal;
+        POST "/skep/v1/docker/copy-volume" Admin Full "Copy a volume of that daemon" internal;
         GET "/skep/v1/volumes" Reader Full "List which nodes hold which volumes";
-        GET "/skep/v1/volumes/{name}/export-point" Admin Full "Export a restore point";
-        POST "/skep/v1/volumes/{name}/remove" Admin Full "Remove the local volume of any node";
-        GET "/skep/v1/volumes/{name}/holder" Admin Full "Find the node for an export or import";
-        GET "/skep/v1/volumes/{name}/export" Admin Full "Download a volume";
-        POST "/skep/v1/volumes/{name}/import" Admin Full "Upload a volume";
+        GET "/skep/v1/volumes/{name}/export-point" Admin Full "Export a restore point" internal;
+        POST "/skep/v1/volumes/{name}/remove" Admin Full "Remove the local volume of any node" internal;
+        GET "/skep/v1/volumes/{name}/holder" Admin Full "Find the node for an export or import" internal;
+        GET "/skep/v1/volumes/{name}/export" Admin Full "Download a volume" internal;
+        POST "/skep/v1/volumes/{name}/import" Admin Full "Upload a volume" internal;
         GET "/skep/v1/replicated-volumes" Reader Read "Show replicated volumes";
-        POST "/skep/v1/replicated-volumes" Admin Full "Change a replicated volume";
-        POST "/skep/v1/replicated-volumes/sync" Admin Full "Update or verify its replicas";
+        POST "/skep/v1/replicated-volumes" Admin Full "Change a replicated volume" internal;
+        POST "/skep/v1/replicated-volumes/sync" Admin Full "Update or verify its replicas" internal;
         GET "/skep/v1/replicated-volumes/points" Reader Read "List a volume's restore points";
-        GET "/skep/v1/replicated-volumes/own-points" Reader Full "List those on this node";
-        POST "/skep/v1/replicated-volumes/points/verify" Admin Full "Read every byte of the points";
-        POST "/skep/v1/replicated-volumes/own-points/verify" Admin Full "The same, on this node";
-        POST "/skep/v1/replicated-volumes/restore" Admin Full "Return a volume or a stack to restore points";
-        GET "/skep/v1/replicated-volumes/restore" Reader Read "Show the progress of a restore";
-        GET "/skep/v1/replicated-volumes/users" Reader Full "Count its containers on this node";
+        GET "/skep/v1/replicated-volumes/own-points" Reader Full "List those on this node" internal;
+        POST "/skep/v1/replicated-volumes/points/verify" Admin Full "Read every byte of the points" internal;
+        POST "/skep/v1/replicated-volumes/own-points/verify" Admin Full "The same, on this node" internal;
+        POST "/skep/v1/replicated-volumes/restore" Admin Full "Return a volume or a stack to restore points" internal;
+        GET "/skep/v1/replicated-volumes/restore" Reader Read "Show the progress of a restore" internal;
+        GET "/skep/v1/replicated-volumes/users" Reader Full "Count its containers on this node" internal;
     }
     "Docker's routes for what skep lacks" {
         POST "/build" Admin Full "Not supported";

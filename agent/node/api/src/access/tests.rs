@@ -45,7 +45,7 @@ fn a_restricted_request_never_gets_the_rights_of_the_node_that_forwards_it() {
 }
 
 #[test]
-fn a_header_that_an_older_manager_passed_on_is_ignored() {
+fn a_header_that_a_manager_has_only_passed_on_is_ignored() {
     let name = "ann".into();
     let role = Role::Operator;
     let key = Caller::Key { name, role };
@@ -63,12 +63,15 @@ const INTRODUCTION: &str = "\
 The agent serves the Docker Engine API, and its own routes under `/skep/v1/`. *Role* is the least
 role of an [access key](access.md) that may use a route. A node's own socket may use them all.
 
+This page has the routes for your own programs. The other routes under `/skep/v1/` are for skep's client
+and nodes, and may change with any release: run the `skep` command instead.
+
 `/skep/v1/on/NODE` before a path sends a request about one node through a manager to that node, within
 the caller's role. The response's header `Skep-Node` then has its host name.
 ";
 
 #[test]
-fn the_book_and_the_listing_have_every_route() {
+fn the_listing_has_every_route_and_the_book_those_for_users() {
     let mut page = INTRODUCTION.to_owned();
     let mut listing = String::new();
     for rows in ROWS.chunk_by(|a, b| a.section == b.section) {
@@ -77,7 +80,9 @@ fn the_book_and_the_listing_have_every_route() {
         for row in rows {
             let route = [row.method, row.pattern].join(" ");
             let role = row.role.as_str();
-            page += &format!("| `{route}` | {role} | {} |\n", row.summary);
+            if !row.is_internal {
+                page += &format!("| `{route}` | {role} | {} |\n", row.summary);
+            }
             listing += &format!("{role} {route}\n");
         }
     }

@@ -10,7 +10,7 @@
 
 mod plan;
 pub(crate) mod project_images;
-mod relay;
+mod restricted;
 
 use crate::http::internal::InternalClient;
 use crate::http::request::Call;
@@ -54,7 +54,7 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
         router.post(DEPLOY_PATH, deploy);
     });
     project_images::routes(router);
-    relay::routes(router);
+    restricted::routes(router);
 }
 
 async fn deploy<B: Backend>(call: Call<B>) -> Result<Reply> {
@@ -234,7 +234,7 @@ impl<B: Backend> Deploy<B> {
             if request.until == Step::Accepted {
                 request.until = Step::Judged;
             }
-            return relay::required_keys(node).await.map_err(failure);
+            return restricted::required_keys(node).await.map_err(failure);
         }
         match request.origin {
             // Its caller may `load` and `stack deploy` the same without any signature.

@@ -22,7 +22,6 @@ use skep_types::image::ProgressMessage;
 use skep_types::network::Network;
 use skep_types::service::Service;
 use skep_types::stack::{self, CHECK_SECRETS_PATH, SealedSecrets};
-use skep_types::volume::{LOCATIONS_PATH, Location};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
@@ -85,7 +84,6 @@ impl<'a, B: Backend> Plan<'a, B> {
             deploy.emit(DeployEvent::Warning(warning)).await;
         }
         plan.check_external_networks(&specs).await?;
-        plan.allow_for_older_leader(&specs, request.origin).await?;
         plan.request = stack::Deploy {
             sealed_secrets: sealed,
             options,
@@ -98,7 +96,7 @@ impl<'a, B: Backend> Plan<'a, B> {
         };
         specs::check_size(&plan.stack, &plan.request).map_err(|problem| {
             let message = format!("{problem}: keep large files in an image");
-            Failure::new(Cause::Unsupported, message)
+            Failure::new(Cause::Oversize, message)
         })?;
         Ok(plan)
     }
@@ -227,35 +225,6 @@ impl<'a, B: Backend> Plan<'a, B> {
                 Err(error) => return Err(failure(error)),
             };
             specs::check_external_network(name, scope.as_deref()).map_err(refusal)?;
-        }
-        Ok(())
-    }
-
-    /// During an upgrade, the leader may be of a version that left the guard of data to its
-    /// clients, or that would prune the services which a deploy wants to keep.
-    async fn allow_for_older_leader(
-        &self,
-        specs: &Specs,
-        origin: BundleOrigin,
-    ) -> Result<(), Failure> {
-        let api = &self.deploy.api;
-        let state: stack::Stack = api
-            .get(&stack_path(&self.stack, ""))
-            .await
-            .map_err(failure)?;
-        if origin == BundleOrigin::Compose && !state.knows_compose {
-            return Err(refusal(
-                "the leader is older than \"skep compose\" needs: finish \"skep swarm upgrade\"",
-            ));
-        }
-        if state.guards_data {
-            return Ok(());
-        }
-        let services: Vec<Service> = api.get("/services").await.map_err(failure)?;
-        let volumes: Vec<Location> = api.get(LOCATIONS_PATH).await.map_err(failure)?;
-        let warnings = specs::guard_data(&self.stack, specs, &services, &volumes);
-        for warning in warnings.map_err(refusal)? {
-            self.deploy.emit(DeployEvent::Warning(warning)).await;
         }
         Ok(())
     }

@@ -19,8 +19,8 @@ pub(super) async fn inspect<B: Containers + System>(call: Call<B>) -> Result<Rep
     let size = call.query.flag("size");
     let name = call.param("id");
     let mut container = call.node.container(name, size).await?;
-    // `docker inspect` looks for a task only after a 404 here. Released nodes forward without `strict`,
-    // and their clients need the container for `exec TASK`.
+    // `docker inspect` looks for a task only after a 404 here. A node adds `strict` if it asks for
+    // a client, and not for itself.
     let is_strict = !call.origin.is_node() || call.query.flag("strict");
     if is_strict && !call.query.flag("task") && is_task_id(name, &container) {
         return Err(Error::not_found(format!(

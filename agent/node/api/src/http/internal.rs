@@ -15,6 +15,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use skep_backend::Backend;
 use skep_base::error::{Error, Result};
+use skep_types::routing::NO_SUCH_ROUTE;
 use smol::stream::StreamExt as _;
 
 /// The most bytes of a response. The state of the largest stack takes far fewer.
@@ -54,7 +55,7 @@ impl<B: Backend> InternalClient<B> {
         let (mut head, ()) = request.into_parts();
         self.caller.write(&mut head.headers);
         let route = self.router.find(&head.method, head.uri.path());
-        let mut route = route.ok_or_else(|| Error::not_found("page not found"))?;
+        let mut route = route.ok_or_else(|| Error::not_found(NO_SUCH_ROUTE))?;
         let request = RawRequest {
             origin: Origin::Client,
             caller: self.caller.clone(),

@@ -26,6 +26,7 @@ use skep_base::error::{Error, Result};
 use skep_base::tls::{self, PemFiles};
 use skep_control::model::WorkerAccess;
 use skep_http::http_stream;
+use skep_types::routing::NO_SUCH_ROUTE;
 use smol::channel::Receiver;
 use smol::future::FutureExt as _;
 use smol::io::{AsyncRead, AsyncWrite};
@@ -449,7 +450,7 @@ async fn dispatch<B: Routing>(
         .filter(|_| origin.is_node());
     let (version, path) = split_version(inner.unwrap_or(path));
     let Some(mut route) = app.router.find(request.method(), path) else {
-        return Err(Error::not_found("page not found"));
+        return Err(Error::not_found(NO_SUCH_ROUTE));
     };
     let version = parse_version(version)?;
     if let Some(overflow) = request.extensions().get::<Overflow>() {
@@ -474,13 +475,12 @@ async fn dispatch<B: Routing>(
         access::accept_for_client(&mut raw)?;
     }
     access::authorize(&mut raw, route.pattern)?;
-    let is_restricted = raw.origin == Origin::RestrictedClient;
     // Run the handler in its own task. hyper drops this future when the client disconnects, which
     // could leave a half-created container.
     let (done, result) = smol::channel::bounded(1);
     skep_base::threads::spawn(async move {
         let node = app.node.clone();
-        let mut reply = match chosen {
+        let reply = match chosen {
             None => proxy::handle(node, &app.execs, route, raw).await,
             Some(name) => {
                 let chosen = proxy::chosen::Choice {
@@ -490,9 +490,6 @@ async fn dispatch<B: Routing>(
                 Box::pin(proxy::chosen::handle(node, &app.execs, route, raw, chosen)).await
             }
         };
-        if is_restricted {
-            reply = reply.and_then(access::explain_older_node);
-        }
         // Sending fails if the client has disconnected.
         let _ = done.try_send(reply);
     })

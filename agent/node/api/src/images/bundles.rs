@@ -40,16 +40,11 @@ pub(super) fn routes<B: Events + Peers + SwarmImages>(router: &mut Router<B>) {
 /// Loads the images of a bundle. The bundle may omit layers that are already present.
 async fn load_bundle<B: Events + Peers + SwarmImages>(call: Call<B>) -> Result<Reply> {
     let keys = trusted_keys(&call.node).await?;
-    Ok(load_signed(call, keys))
-}
-
-/// If there are `keys`, one of them must have signed the bundle.
-pub(crate) fn load_signed<B: Events + SwarmImages>(call: Call<B>, keys: Vec<PublicKey>) -> Reply {
     let is_quiet = call.query.flag("quiet");
     let expected_id = call.query.text("id").to_owned();
     let node = call.node.clone();
     let body = blocking_io::BodyReader::for_file(call.into_reader());
-    stream_lines(move |emit| {
+    Ok(stream_lines(move |emit| {
         let bundle = load(&node, body, &keys, is_quiet, emit)?;
         // The client deploys the stack that it read, which must be the signed one.
         if !expected_id.is_empty() && expected_id != bundle.to_string() {
@@ -58,7 +53,7 @@ pub(crate) fn load_signed<B: Events + SwarmImages>(call: Call<B>, keys: Vec<Publ
             ));
         }
         Ok(())
-    })
+    }))
 }
 
 /// Loads a bundle's images, and returns its digest. Blocks.
@@ -188,7 +183,7 @@ async fn get_blob<B: SwarmImages>(call: Call<B>) -> Result<Reply> {
 async fn get_chunks<B: Images>(call: Call<B>) -> Result<Reply> {
     let digest: Digest = call.param("digest").parse()?;
     let chunks = with_store(&call.node, move |store| store.blake3_chunks(&digest));
-    // A client of 0.3.0 sends the whole layer after a 404, and gives up after any other error.
+    // A client sends the whole layer after a 404, and gives up after any other error.
     let chunks = chunks
         .await
         .map_err(|error| Error::not_found(format!("layer {digest} has no chunk list: {error}")))?;

@@ -13,8 +13,8 @@ use crate::http::query::percent_encode;
 use crate::http::request::RawRequest;
 use crate::http::response::{self, Reply};
 use crate::http::router::{RouteMatch, RouteTarget};
+use hyper::Request;
 use hyper::header::HeaderValue;
-use hyper::{Request, StatusCode};
 use skep_backend::{Peers, SwarmView, System};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Contact, View};
@@ -135,7 +135,7 @@ pub(super) fn reachable(view: View<'_>, id: &NodeId) -> Result<Contact> {
 }
 
 /// Has another node serve a request as if its client had sent it there.
-pub(super) async fn pass_on<B: Peers + System>(
+pub(super) async fn pass_on<B: Peers>(
     node: &B,
     to: &Contact,
     mut request: RawRequest,
@@ -143,15 +143,7 @@ pub(super) async fn pass_on<B: Peers + System>(
     let target = request.head.uri.to_string();
     let target = target.trim_prefix(RESTRICTED_PREFIX);
     request.head.uri = parse_uri(&format!("{ON_NODE_PREFIX}/{}{target}", to.node))?;
-    let reply = container::forward(node, to, request).await?;
-    if reply.status() == StatusCode::NOT_FOUND && !reply.headers().contains_key(NODE_HEADER) {
-        return Err(Error::not_implemented(format!(
-            "node {} runs an older skep, which takes no requests through a manager: run `skep swarm \
-             upgrade`",
-            hostname(node, Some(to.node.clone())).await
-        )));
-    }
-    Ok(reply)
+    container::forward(node, to, request).await
 }
 
 /// Returns the host name of a node, or for `None` of this one.

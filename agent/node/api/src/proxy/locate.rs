@@ -103,7 +103,7 @@ pub(super) async fn find_here_or_task<B: Containers + Peers + System>(
     let is_id_prefix_here = matched_id_prefix(&local);
     let mut remote = node.locate(name).await;
     if remote.is_none() && !origin.is_node() {
-        remote = query_leader(node, name, is_id_prefix_here).await;
+        remote = query_leader(node, name).await;
     }
     match remote {
         Some(task) if task.is_id_prefix && is_id_prefix_here => local,
@@ -138,11 +138,7 @@ fn is_short_name(name: &str, container: &Container) -> bool {
 
 /// Queries the leader for a container's node. Returns `None` if the container is unknown or there
 /// is no leader.
-async fn query_leader<B: Peers + System>(
-    node: &B,
-    name: &str,
-    is_id_prefix_here: bool,
-) -> Option<RemoteTask> {
+async fn query_leader<B: Peers + System>(node: &B, name: &str) -> Option<RemoteTask> {
     // Do not wait for an election just to report that the container does not exist.
     let Leadership::Remote(leader) = node.leader().await else {
         return None;
@@ -155,8 +151,7 @@ async fn query_leader<B: Peers + System>(
             return None;
         }
     };
-    // Older leaders omit this field. In that case a local ID prefix match takes precedence.
-    let is_id_prefix = response.is_id_prefix.unwrap_or(is_id_prefix_here);
+    let is_id_prefix = response.is_id_prefix == Some(true);
     if response.here {
         return Some(RemoteTask {
             contact: leader,

@@ -22,6 +22,7 @@ use skep_base::threads::Task;
 use skep_control::engine::Contact;
 use skep_http::RequestSender;
 use skep_types::ErrorResponse;
+use skep_types::routing::{MISSING_ROUTE_ADVICE, NO_SUCH_ROUTE};
 use smol::future::FutureExt as _;
 use smol::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use std::time::Duration;
@@ -365,6 +366,10 @@ impl PeerResponse {
 /// Converts another node's error response to an error with the same message and kind.
 pub(crate) fn error_from_response(status: StatusCode, body: &[u8]) -> Error {
     let response = serde_json::from_slice::<ErrorResponse>(body).unwrap_or_default();
+    // The callers would take it for a missing object.
+    if status == StatusCode::NOT_FOUND && response.message == NO_SUCH_ROUTE {
+        return Error::not_implemented(MISSING_ROUTE_ADVICE);
+    }
     let message = Some(response.message.as_str()).filter(|message| !message.is_empty());
     Error {
         kind: match status {

@@ -114,7 +114,7 @@ pub(super) fn parse_restore(init: &str, state: &[u8]) -> Result<Box<SwarmRestore
 }
 
 async fn position<B: Backups + SwarmView>(call: Call<B>) -> Result<Reply> {
-    let copies = Some(call.node.held_copies());
+    let copies = call.node.held_copies();
     let position = call.node.view(|view| Position {
         copies,
         term: view.log_position().term,

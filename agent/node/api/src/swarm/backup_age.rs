@@ -42,13 +42,8 @@ async fn show<B: SwarmView>(call: Call<B>) -> Result<Reply> {
 }
 
 async fn record<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
-    let has_volumes = call.query.flag("volumes");
-    // A client before 0.5.0 sends no body.
-    let backup: Option<CompleteBackup> = call.optional_json().await?;
-    let operation = match backup {
-        Some(backup) => Operation::LogBackup(Box::new(backup)),
-        None => Operation::NoteBackup { has_volumes },
-    };
+    let backup: CompleteBackup = call.json().await?;
+    let operation = Operation::LogBackup(Box::new(backup));
     call.node.request(operation).await?;
     Ok(response::no_content())
 }

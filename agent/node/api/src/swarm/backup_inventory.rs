@@ -14,7 +14,7 @@ use crate::http::router::Router;
 use crate::proxy;
 use serde::{Deserialize, Serialize};
 use skep_backend::{Backups, Peers, Volumes};
-use skep_base::error::{Error, Kind, Result};
+use skep_base::error::{Error, Result};
 use skep_control::engine::{Contact, View};
 use skep_control::model::backup::{DataPlace, SavedVolume};
 use skep_control::model::identity::DataCopy;
@@ -49,15 +49,15 @@ struct NodeVolumes {
     mounted: Vec<String>,
     /// The time of each complete replica's last change.
     replicas: BTreeMap<String, WallTime>,
-    /// What it has at the paths that the manager has named. A node before 0.4.0 does not look.
+    /// What it has at the paths that the manager has named.
     paths: BTreeMap<String, FoundPath>,
-    /// The same for the sources of read-only mounts, from 0.5.0 on.
+    /// The same for the sources of read-only mounts.
     sources: BTreeMap<String, FoundSource>,
-    /// The identities of its volumes and paths, from 0.5.0 on.
+    /// The identities of its volumes and paths.
     copies: BTreeMap<String, DataCopy>,
-    /// Their sizes, and what its containers have elsewhere, from 0.5.0 on.
+    /// Their sizes, and what its containers have elsewhere.
     sizes: BTreeMap<String, Measured>,
-    containers: Option<Vec<ContainerFiles>>,
+    containers: Vec<ContainerFiles>,
 }
 
 /// The paths at which a node is to look.
@@ -224,7 +224,7 @@ async fn own_volumes<B: Backups + Volumes>(node: &B, question: Question) -> Node
     own.sizes = node
         .measure_data(measured, question.excluded.into_iter().collect())
         .await;
-    own.containers = Some(node.survey_containers().await);
+    own.containers = node.survey_containers().await;
     for (name, copy) in node.held_copies() {
         if copy.held.replica.is_some() {
             own.replicas.insert(name, copy.changed);
@@ -251,18 +251,14 @@ async fn ask<B: Backups + Peers + Volumes>(
         .map(|(key, path)| format!("{key}={}", percent_encode(path)))
         .collect();
     let uri = format!("{INVENTORY_PATH}?{}", query.join("&"));
-    let answer = proxy::get_json(&node, &contact, &uri, TIMEOUT).await;
-    answer.map_err(|error| match error.kind {
-        Kind::NotFound => Error::not_implemented("the node's skep is too old: upgrade it"),
-        _ => error,
-    })
+    proxy::get_json(&node, &contact, &uri, TIMEOUT).await
 }
 
 impl Answer<'_> {
     fn containers(&self) -> Option<NodeContainers<'_>> {
         Some(NodeContainers {
             hostname: &self.member.hostname,
-            containers: self.volumes.as_ref().ok()?.containers.as_deref(),
+            containers: &self.volumes.as_ref().ok()?.containers,
         })
     }
 

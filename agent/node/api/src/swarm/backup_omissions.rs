@@ -38,10 +38,10 @@ pub(super) enum Reason {
     AllCopiesRemoved,
 }
 
-/// One node's report of its containers. A node before 0.5.0 sends none.
+/// One node's report of its containers.
 pub(super) struct NodeContainers<'a> {
     pub(super) hostname: &'a str,
-    pub(super) containers: Option<&'a [ContainerFiles]>,
+    pub(super) containers: &'a [ContainerFiles],
 }
 
 /// What the fleet has deployed.
@@ -99,9 +99,7 @@ impl Deployed<'_> {
         all.extend(self.projects(&inventory.volumes));
         all.sort();
         all.dedup();
-        // A client before 0.5.0 prints only these.
-        inventory.notes = all.iter().map(|omission| omission.text.clone()).collect();
-        inventory.omissions = Some(all);
+        inventory.omissions = all;
         let large = inventory
             .volumes
             .iter()
@@ -152,7 +150,7 @@ impl Deployed<'_> {
             Reason::OutsideProject => {
                 "it is read-only, and in no project's directory. Back it up by other means"
             }
-            Reason::NotFound => "it is missing, or its board is down or older than 0.5.0",
+            Reason::NotFound => "it is missing, or its board is down",
             Reason::NodeRemoved => {
                 "its service and its board have been removed, so only an earlier backup has it"
             }
@@ -235,17 +233,9 @@ impl Deployed<'_> {
 
 fn containers(node: &NodeContainers<'_>) -> Vec<Omission> {
     let hostname = node.hostname;
-    let Some(containers) = node.containers else {
-        return vec![Omission {
-            stacks: BTreeSet::new(),
-            text: format!(
-                "The backup lacks what the containers of {hostname} have outside their volumes, and that board cannot name it: upgrade it."
-            ),
-        }];
-    };
     let mut all = Vec::new();
     let mut without_data = Vec::new();
-    for container in containers {
+    for container in node.containers {
         let ContainerFiles { name, stack, .. } = container;
         if container.is_standalone {
             let data = [
@@ -337,9 +327,9 @@ mod tests {
                 LeftOut::new("/mnt/films", "pi", Reason::Excluded),
                 LeftOut::new("nas", "pi", Reason::OtherStorage),
             ],
-            &[node("pi", Some(&containers[..])), node("older", None)],
+            &[node("pi", &containers[..])],
         );
-        let expected: [(&str, &[&str]); 10] = [
+        let expected: [(&str, &[&str]); 9] = [
             ("/mnt/films of pi, which tv_web mounts at /films", &["tv"]),
             ("volume nas of pi, which tv_web mounts at /share", &["tv"]),
             ("outside its volumes: /db", &["tv"]),
@@ -349,9 +339,8 @@ mod tests {
             ("sources of project old: key", &["old"]),
             ("mqtt of pi, and its files in /srv/mqtt", &[""]),
             ("containers of pi: shell", &[""]),
-            ("containers of older", &[]),
         ];
-        let omissions = inventory.omissions.unwrap();
+        let omissions = inventory.omissions;
         assert_eq!(omissions.len(), expected.len(), "{omissions:#?}");
         for (part, stacks) in expected {
             let found = omissions.iter().find(|found| found.text.contains(part));

@@ -75,7 +75,7 @@ pub(super) fn add(
             }
             Ok(Some(FoundPath::Missing)) => Some("the path is gone".to_owned()),
             Ok(Some(FoundPath::Unavailable(reason))) => Some(reason.clone()),
-            Ok(None) => Some("the node's skep is too old: upgrade it".to_owned()),
+            Ok(None) => Some("the node has not looked for it".to_owned()),
             Err(error) => Some(error.message.clone()),
         };
         let stack = Some(place.stack.clone()).filter(|stack| !stack.is_empty());

@@ -22,7 +22,7 @@ pub(super) struct Source {
     is_in_project: bool,
 }
 
-/// What one node has found at the sources. A node before 0.5.0 does not look.
+/// What one node has found at the sources.
 pub(super) struct NodeSources<'a> {
     pub(super) id: &'a NodeId,
     pub(super) hostname: &'a str,

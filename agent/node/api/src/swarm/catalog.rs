@@ -39,7 +39,7 @@ async fn listing<B: SwarmView>(call: Call<B>) -> Result<Reply> {
 /// Fetches this node's listing from a manager.
 ///
 /// # Errors
-/// The manager does not respond, or is too old to have the route.
+/// The manager does not respond.
 pub async fn fetch_listing<B: Peers>(node: &B, manager: &Contact) -> Result<Listing> {
     let response = proxy::get(node, manager, LISTING_PATH, RESPONSE_TIMEOUT).await?;
     response.into_json("the manager").await

@@ -106,7 +106,7 @@ async fn adopt<B: Alerts>(mut call: Call<B>) -> Result<Reply> {
 /// Has the leader store the alerts that this manager has sent.
 ///
 /// # Errors
-/// No other node leads the swarm, or the leader is too old.
+/// No other node leads the swarm, or the leader does not respond.
 pub async fn hand_over_alerts<B: Peers>(node: &B, sent: &SentAlerts) -> Result<()> {
     let body = super::to_json(sent);
     let response = proxy::request_leader(node, hyper::Method::POST, SENT_PATH, Some(&body)).await?;

@@ -133,7 +133,7 @@ async fn take<B: Backend>(node: &B, restore: &DataRestore, step: RestoreStep<'_>
     })
 }
 
-/// A node of 0.4.0 tells this from its other refusals only by the text.
+/// A node tells this from its other refusals only by the text.
 fn is_lost(error: &Error) -> bool {
     error.kind == Kind::NotFound || error.message.contains(SESSION_LOST)
 }

@@ -76,7 +76,7 @@ async fn report<B: Events + Peers + System>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&NodeReport {
         machine: threads::unblock(move || machine::inspect(&info.data_dir)).await,
         warnings: warnings.iter().map(ToString::to_string).collect(),
-        agent_warnings: Some(warnings),
+        agent_warnings: warnings,
         system_time: time::now(),
         events: latest.into_iter().map(event_body).collect(),
     }))

@@ -7,10 +7,10 @@ use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::{RouteTarget, Router};
 use crate::proxy;
-use hyper::{Method, StatusCode};
+use hyper::Method;
 use skep_backend::{Machine, Peers, SwarmRequests, SwarmView, caller};
 use skep_base::clock::with_timeout;
-use skep_base::error::{Error, Kind, Result};
+use skep_base::error::{Error, Result};
 use skep_base::log_ring::LOG;
 use skep_control::engine::{Contact, Operation};
 use skep_control::model::NodeId;
@@ -78,12 +78,6 @@ async fn locate<B: SwarmView>(call: &Call<B>) -> Result<Option<Contact>> {
     found.await
 }
 
-fn too_old(who: &str) -> Error {
-    Error::not_implemented(format!(
-        "{who} runs an older skep, which cannot do this: see \"skep swarm upgrade\""
-    ))
-}
-
 async fn logs<B: Peers>(call: Call<B>) -> Result<Reply> {
     let follows = call.query.flag("follow");
     let tail = match call.query.text("tail") {
@@ -101,13 +95,8 @@ async fn logs<B: Peers>(call: Call<B>) -> Result<Reply> {
             to.node
         );
         let response = proxy::get(&call.node, &to, &uri, LOG_TIMEOUT).await?;
-        return match response.into_stream().await {
-            Err(error) if error.kind == Kind::NotFound => Err(too_old(call.param("id"))),
-            lines => Ok(response::streaming(
-                TEXT,
-                lines?.map(|it| it.map(Vec::from)),
-            )),
-        };
+        let lines = response.into_stream().await?;
+        return Ok(response::streaming(TEXT, lines.map(|it| it.map(Vec::from))));
     }
     let mut position = LOG.tail(tail as usize);
     if !follows {
@@ -142,11 +131,7 @@ async fn shut_down<B: Machine + Peers + SwarmRequests>(
     if let Some(to) = locate(&call).await? {
         let uri = format!("/skep/v1/nodes/{}/{action}?force={force}", to.node);
         let reply = with_timeout(REBOOT_TIMEOUT, proxy::post_stream(call, &to, &uri)).await;
-        let reply = reply.ok_or_else(unknown)??;
-        return match reply.status() {
-            StatusCode::NOT_FOUND => Err(too_old(&name)),
-            _ => Ok(reply),
-        };
+        return reply.ok_or_else(unknown)?;
     }
     let node = call.node.clone();
     // A task of its own, so that a lost connection cannot leave a permission unused.
@@ -208,7 +193,6 @@ async fn tell_leader<B: Peers + SwarmRequests>(
     let body = super::to_json(&(&id, step));
     match proxy::request_leader(node, Method::POST, REBOOTS_PATH, Some(&body)).await {
         Ok(None) => node.request(Operation::Reboot(id, step)).await.map(drop),
-        Err(error) if error.kind == Kind::NotFound => Err(too_old("the leader")),
         sent => sent.map(drop),
     }
 }

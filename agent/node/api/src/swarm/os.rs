@@ -9,7 +9,7 @@ use crate::http::response::{self, Reply};
 use crate::http::router::{RouteTarget, Router};
 use crate::proxy;
 use skep_backend::{OperatingSystem, Peers, Stacks, SwarmRequests, SwarmView};
-use skep_base::error::{Error, Kind, Result};
+use skep_base::error::{Error, Result};
 use skep_base::threads::spawn;
 use skep_control::engine::{Contact, Operation, View};
 use skep_control::model::os::{OsInventory, OsOrder, OsUpdate, Profile};
@@ -27,7 +27,6 @@ const ORDER_PATH: &str = "/skep/v1/os/order";
 const INVENTORY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most boards to which the leader has such a request open.
 const INVENTORIES_AT_ONCE: usize = 32;
-const TOO_OLD: &str = "its skep is too old for this: run \"skep swarm upgrade\"";
 
 pub(crate) fn routes<B: OperatingSystem + Peers + Stacks + SwarmRequests>(router: &mut Router<B>) {
     router.with_target(RouteTarget::Leader, |router| {
@@ -94,7 +93,6 @@ async fn boards<B: OperatingSystem + Peers>(node: &B) -> Result<Vec<BoardSystem>
         for (mut board, request) in requests.collect::<Vec<_>>() {
             match request.await {
                 Ok(inventory) => board.inventory = Some(inventory),
-                Err(error) if error.kind == Kind::NotFound => TOO_OLD.clone_into(&mut board.error),
                 Err(error) => board.error = error.message,
             }
             boards.push(board);
@@ -224,9 +222,6 @@ pub async fn send_os_order<B: Peers>(
     to: &Contact,
     order: &OsOrder,
 ) -> Result<UpgradeReport> {
-    read_report(
-        to,
-        proxy::post_json(node, to, ORDER_PATH, order, ORDER_TIMEOUT).await,
-        TOO_OLD,
-    )
+    let response = proxy::post_json(node, to, ORDER_PATH, order, ORDER_TIMEOUT).await?;
+    read_report(to, &response)
 }

@@ -10,7 +10,7 @@ use crate::images::blocking_io::BodyReader;
 use crate::images::bundles::trusted_keys;
 use crate::proxy;
 use skep_backend::{Images, Peers, SwarmRequests, SwarmView, Upgrades};
-use skep_base::error::{Error, Kind, Result};
+use skep_base::error::{Error, Result};
 use skep_base::threads::{BackgroundDrop, spawn, unblock};
 use skep_control::engine::{Contact, Operation};
 use skep_control::model::{UpgradeOrder, UpgradeReport, UpgradeSpec};
@@ -175,26 +175,11 @@ pub async fn send_upgrade_order<B: Peers>(
     to: &Contact,
     order: &UpgradeOrder,
 ) -> Result<UpgradeReport> {
-    let too_old = "its agent is too old to upgrade itself: install the release there by hand";
-    read_report(
-        to,
-        proxy::post_json(node, to, ORDER_PATH, order, ORDER_TIMEOUT).await,
-        too_old,
-    )
+    let response = proxy::post_json(node, to, ORDER_PATH, order, ORDER_TIMEOUT).await?;
+    read_report(to, &response)
 }
 
-/// `too_old` is the reason for which a node is skipped that lacks the route.
-pub(super) fn read_report(
-    to: &Contact,
-    response: Result<Vec<u8>>,
-    too_old: &str,
-) -> Result<UpgradeReport> {
-    match response {
-        Ok(body) => serde_json::from_slice(&body)
-            .map_err(|e| Error::internal(format!("invalid report from node {}: {e}", to.node))),
-        Err(error) if error.kind == Kind::NotFound => {
-            Ok(UpgradeReport::Unsupported(too_old.to_owned()))
-        }
-        Err(error) => Err(error),
-    }
+pub(super) fn read_report(from: &Contact, response: &[u8]) -> Result<UpgradeReport> {
+    serde_json::from_slice(response)
+        .map_err(|e| Error::internal(format!("invalid report from node {}: {e}", from.node)))
 }

@@ -153,12 +153,8 @@ pub(super) async fn entries_on<B: Peers + Volumes>(
     };
     let board = &holder.hostname;
     let listed = listed.map_err(|error| {
-        let reason = match error.message.as_str() {
-            "page not found" => "its skep is too old",
-            other => other,
-        };
         Error::unavailable(format!(
-            "{board} could not be asked, so the list may lack what it keeps: {reason}"
+            "{board} could not be asked, so the list may lack what it keeps: {error}"
         ))
     })?;
     let own = listed

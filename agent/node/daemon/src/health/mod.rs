@@ -121,7 +121,7 @@ pub(super) async fn report(health: &Arc<Health>, with_counts: bool) -> Result<Co
         Ok(Conditions {
             conditions: monitor.conditions(),
             is_partial: !view.is_leader(),
-            kinds: Some(Kind::every().collect()),
+            kinds: Kind::ALL.into(),
             webhook: health
                 .webhook
                 .describe(&settings.webhook, notifier.has_refused()),

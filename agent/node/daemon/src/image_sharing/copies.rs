@@ -12,7 +12,7 @@ use skep_base::reactor::Timer;
 use skep_base::threads::{spawn, unblock};
 use skep_control::distribution::copies::{Keepers, Order, Outcome, Status};
 use skep_control::distribution::needs::needed_images;
-use skep_control::engine::{Contact, View};
+use skep_control::engine::View;
 use skep_control::model::{NodeId, WorkerAccess};
 use skep_images::{Digest, Platform, Reference, unpacked};
 use skep_types::image_copies::ImageCopies;
@@ -180,43 +180,22 @@ impl ImageSharing {
 
     async fn request_copy(&self, node: &NodeId, request: CopyRequest) -> Result<Outcome> {
         let node = node.clone();
-        let found = self.shared.engine.view(move |view| {
-            let platform = &view.state().node(&node)?.description.platform;
-            let is_own = view.node_id() == Some(&node);
-            Some((is_own, view.contact(&node), platform.architecture.clone()))
-        });
-        let (contact, architecture) = match found.await {
-            Some((true, ..)) => return Ok(self.keep_copy(request).await),
-            Some((false, Some(contact), architecture)) => (contact, architecture),
-            _ => return Err(Error::unavailable("its address is not known")),
+        let found = self
+            .shared
+            .engine
+            .view(move |view| (view.node_id() == Some(&node), view.contact(&node)));
+        let contact = match found.await {
+            (true, _) => return Ok(self.keep_copy(request).await),
+            (false, Some(contact)) => contact,
+            (false, None) => return Err(Error::unavailable("its address is not known")),
         };
         let timeout = request
             .fetch
             .as_ref()
             .map_or(RESPONSE_TIMEOUT, |_| FETCH_TIMEOUT);
-        let keep = ImageRequest::Keep(request.clone());
-        match self
-            .query_node(&contact, &keep, REQUEST_BYTES_MAX, timeout)
-            .await
-        {
-            Err(_) if architecture == request.architecture => {
-                self.request_copy_of_older(&contact, request).await
-            }
-            response => Ok(response?.unwrap_or(Outcome::Lacking)),
-        }
-    }
-
-    /// An older agent knows no `Keep`, but can prefetch its own platform's variant.
-    async fn request_copy_of_older(&self, to: &Contact, request: CopyRequest) -> Result<Outcome> {
-        if let Some(name) = &request.fetch {
-            return self.send_image(to, name).await.map(|()| Outcome::Held);
-        }
-        // Whatever the name, only a node that has the image answers with a value.
-        let image = request.image;
-        let name = "any".to_owned();
-        let request = ImageRequest::Cached { image, name };
-        let response = self.query_node::<bool>(to, &request, REQUEST_BYTES_MAX, RESPONSE_TIMEOUT);
-        Ok(response.await?.map_or(Outcome::Lacking, |_| Outcome::Held))
+        let keep = ImageRequest::Keep(request);
+        let response = self.query_node(&contact, &keep, REQUEST_BYTES_MAX, timeout);
+        Ok(response.await?.unwrap_or(Outcome::Lacking))
     }
 
     /// Carries out the leader's order on this node.

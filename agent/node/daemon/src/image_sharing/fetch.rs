@@ -589,7 +589,6 @@ impl ImageSharing {
             let delta = request(digest, limit);
             match self.fetch_layer(key, fetch, &delta, candidates).await {
                 Ok(()) => return Ok(digest),
-                // Nodes of older versions do not serve uncompressed layers.
                 Err(error) => {
                     log::debug!("falling back to the compressed form of layer {layer}: {error}")
                 }
@@ -680,7 +679,7 @@ impl ImageSharing {
         Err(last_error)
     }
 
-    /// Returns a layer's layout. Versions up to 0.2.0 have none, and the layer is then written twice.
+    /// Returns a layer's layout. Without one, the layer is written twice.
     async fn request_layout(&self, source: &Contact, layer: Digest, size: u64) -> Vec<u8> {
         let max = list_response_bytes_max(size);
         let request = ImageRequest::Layout(layer);
@@ -696,18 +695,9 @@ impl ImageSharing {
     ) -> Result<Vec<u8>> {
         let max = list_response_bytes_max(size);
         let timeout = CHUNK_LIST_TIMEOUT + Duration::from_secs(size / LIST_BYTES_PER_SECOND);
-        let mut response = self
+        let response = self
             .query_node(source, &ImageRequest::Blake3Chunks(layer), max, timeout)
             .await;
-        // An older version closes the stream.
-        if response
-            .as_ref()
-            .is_err_and(|error| error.kind() == std::io::ErrorKind::UnexpectedEof)
-        {
-            response = self
-                .query_node(source, &ImageRequest::Chunks(layer), max, timeout)
-                .await;
-        }
         let reason = match response {
             Ok(Some(list)) => return Ok(list),
             Ok(None) => format!("layer {layer} is missing, incomplete or damaged there"),

@@ -32,7 +32,7 @@ pub(super) enum ImageRequest {
     Resolve(String),
     /// Requests a manifest, an index or a config.
     Document(Digest),
-    /// Requests a layer's chunk list with SHA-256 hashes, which every version has.
+    /// No node answers this. It holds its place, because the variants are numbered on the wire.
     Chunks(Digest),
     /// Requests any one of the wanted parts of a layer. The server responds with [`PartOffer`], the
     /// client sends the byte ranges that it needs, and the server sends those bytes.

@@ -64,7 +64,7 @@ impl ImageSharing {
         if let Ok(Some(service)) = self.query_leader(&request, LOOKUP_TIMEOUT).await {
             return Ok(service);
         }
-        // There is no leader, or it is older. Any manager knows which images are needed at all.
+        // No leader has answered. Any manager knows which images are needed at all.
         let read = move |view: View<'_>| (is_needed(view, &names), live_managers(view));
         let (mut needed, managers) = self.shared.engine.view(read).await;
         if needed.is_none() {

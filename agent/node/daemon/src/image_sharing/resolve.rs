@@ -294,7 +294,7 @@ impl ImageSharing {
     }
 
     fn note_if_silent<T>(&self, node: &NodeId, response: &io::Result<T>) {
-        // An older version closes the stream, and an invalid response is a response too.
+        // A node closes the stream of a request that it refuses, and an invalid response is a response too.
         let answers = [io::ErrorKind::UnexpectedEof, io::ErrorKind::InvalidData];
         if response
             .as_ref()
@@ -334,7 +334,7 @@ fn pick_by_vote(responses: impl Iterator<Item = Distribution>) -> Option<Distrib
 /// Returns whether this node is the one chosen to keep an image, among its holders. Only holders
 /// with the same platform count, because each has only its own variant of an index. `id` is set if
 /// some layers exist here only unpacked. A node with the compressed layers is then preferred,
-/// because older nodes need those.
+/// because only those have the digests that the manifest names.
 pub(super) fn is_designated_holder(view: View<'_>, image: &Digest, id: Option<&Digest>) -> bool {
     let Some(own) = view.node_id() else {
         return false;

@@ -40,7 +40,6 @@ type SharedChunkList = smol::lock::Mutex<Option<Arc<Vec<u8>>>>;
 #[derive(Default)]
 pub(super) struct LayerUpload {
     seeder: Mutex<Seeder>,
-    sha256_chunks: SharedChunkList,
     blake3_chunks: SharedChunkList,
     requested_at: Mutex<Millis>,
 }
@@ -148,9 +147,8 @@ impl ImageSharing {
                 let document = skep_base::threads::unblock(move || store.document(&digest)).await;
                 with_timeout(SEND_TIMEOUT, write_message(stream, &document)).await
             }
-            ImageRequest::Chunks(layer) | ImageRequest::Blake3Chunks(layer) => {
-                let is_blake3 = matches!(request, ImageRequest::Blake3Chunks(_));
-                let chunks = self.chunk_list(layer, is_blake3).await;
+            ImageRequest::Blake3Chunks(layer) => {
+                let chunks = self.chunk_list(layer).await;
                 with_timeout(SEND_TIMEOUT, write_message(stream, &chunks.as_deref())).await
             }
             ImageRequest::Layout(layer) => {
@@ -212,23 +210,16 @@ impl ImageSharing {
     }
 
     /// Returns the layer's chunk list, or `None` if the layer is missing or corrupt.
-    async fn chunk_list(&self, layer: Digest, is_blake3: bool) -> Option<Arc<Vec<u8>>> {
+    async fn chunk_list(&self, layer: Digest) -> Option<Arc<Vec<u8>>> {
         let upload = self.upload_state(layer);
-        let mut chunks = if is_blake3 {
-            upload.blake3_chunks.lock().await
-        } else {
-            upload.sha256_chunks.lock().await
-        };
+        let mut chunks = upload.blake3_chunks.lock().await;
         if chunks.is_none() {
             let store = self.shared.store.clone();
             let list = move || {
-                store.missing(&[layer]).is_empty().then(|| {
-                    if is_blake3 {
-                        store.blake3_chunks(&layer)
-                    } else {
-                        store.chunks(&layer)
-                    }
-                })
+                store
+                    .missing(&[layer])
+                    .is_empty()
+                    .then(|| store.blake3_chunks(&layer))
             };
             match skep_base::threads::unblock(list).await? {
                 Ok(list) => *chunks = Some(Arc::new(list)),

@@ -8,7 +8,7 @@ use super::ImageSharing;
 use super::copies::hostname;
 use super::protocol::ImageRequest;
 use super::resolve::LOOKUP_TIMEOUT;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Result};
 use skep_base::threads::unblock;
@@ -35,14 +35,8 @@ pub(super) struct LatestLoad {
     pub(super) node: NodeId,
     hostname: String,
     /// As in [`ImageTag`].
-    #[serde(default, deserialize_with = "false_if_absent")]
+    #[serde(default)]
     pub(super) is_update: bool,
-}
-
-/// Reads the last field of a postcard message, which an older leader ends before that field.
-/// Postcard has no field names, so `#[serde(default)]` alone does not cover that.
-fn false_if_absent<'de, D: Deserializer<'de>>(message: D) -> std::result::Result<bool, D::Error> {
-    Ok(bool::deserialize(message).unwrap_or(false))
 }
 
 /// Returns the fully qualified tag, unless `name` has a digest.
@@ -96,16 +90,14 @@ impl ImageSharing {
             } else {
                 self.query_leader(&request, RECORD_TIMEOUT).await
             };
-            match recorded {
-                Ok(Some(())) => return Ok(()),
-                // An older leader closes the stream.
-                Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => break,
-                _ => smol::Timer::after(RETRY_DELAY).await,
-            };
+            if let Ok(Some(())) = recorded {
+                return Ok(());
+            }
+            smol::Timer::after(RETRY_DELAY).await;
         }
         Err(Error::unavailable(format!(
             "no leader recorded the tag {name}, so services may get an earlier image of that \
-             name: run \"skep tag {name} {name}\" here once the swarm has a leader of this version"
+             name: run \"skep tag {name} {name}\" here once the swarm has a leader"
         )))
     }
 
@@ -345,22 +337,5 @@ mod compat {
     #[test]
     fn reads_format_1() {
         skep_compat::json::<LatestLoad>("image-latest-load");
-    }
-
-    #[test]
-    fn nodes_of_each_version_read_the_answer_of_each_leader() {
-        let image: Digest = format!("sha256:{:064}", 1).parse().unwrap();
-        let older = (image, NodeId::from("n2"), "pi2".to_owned());
-        let from_older = postcard::to_vec(&older).unwrap();
-        let mut load: LatestLoad = postcard::from_bytes(&from_older).unwrap();
-        assert_eq!((load.image, load.is_update), (image, false));
-
-        for is_update in [false, true] {
-            load.is_update = is_update;
-            let answer = postcard::to_vec(&load).unwrap();
-            let read: LatestLoad = postcard::from_bytes(&answer).unwrap();
-            assert_eq!(read.is_update, is_update);
-            assert_eq!(postcard::from_bytes(&answer), Ok(older.clone()));
-        }
     }
 }

@@ -70,7 +70,7 @@ pub(super) fn register_swarm(registry: &mut Registry, report: &Conditions) {
         "1 for each current condition",
         each.collect(),
     );
-    let judged = Kind::every().filter(|kind| report.judges(*kind));
+    let judged = Kind::ALL.into_iter().filter(|kind| report.judges(*kind));
     let count = |kind| {
         report
             .conditions

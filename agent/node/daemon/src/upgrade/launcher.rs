@@ -10,7 +10,7 @@
 //! ```
 
 use super::binaries::{Binaries, LOST_HINT, Record, SELF_EXE, digest_of};
-use super::supervisor;
+use super::{floor, supervisor};
 use clap::Parser as _;
 use skep_base::disk::io_error;
 use skep_base::error::{Error, Result};
@@ -90,15 +90,12 @@ pub(crate) fn is_on_trial() -> bool {
 /// Returns if this binary is to be the agent. Blocks for a whole trial if it is the supervisor.
 ///
 /// # Errors
-/// A binary that has passed its trial cannot be run.
+/// A binary that has passed its trial cannot be run, or the supervisor of this one is too old.
 pub(crate) fn launch(data_dir: &Path) -> Result<()> {
     let binaries = Binaries::new(data_dir);
     match Stage::own() {
         Some(Stage::Current) => {}
-        Some(Stage::Trial) => {
-            skep_base::mirror::add_no_copies();
-            skep_executor::give_no_origins();
-        }
+        Some(Stage::Trial) => floor::check_supervisor()?,
         Some(Stage::Supervisor) => {
             if let Some(passed) = supervisor::run(&binaries) {
                 return Err(Stage::Current.exec(&binaries.path(&passed)));

@@ -7,6 +7,7 @@
 //!   binaries    the node's binaries and their record, in the data directory
 //!   launcher    at startup: runs the binary that the record names
 //!   supervisor  in the old binary: runs the new one on trial, and keeps or drops it
+//!   floor       in the new binary: refuses a trial under an old one below the version floor
 //!   heartbeat   in the new binary: tells the supervisor that it works
 //!   client      makes the installed `skep` command run the agent's binary
 //! ```
@@ -17,6 +18,7 @@
 mod archives;
 mod binaries;
 mod client;
+mod floor;
 mod heartbeat;
 mod installer;
 mod launcher;

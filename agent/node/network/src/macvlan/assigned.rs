@@ -19,7 +19,6 @@ pub(crate) fn with_assigned_address<'a>(
     check_wired(network)?;
     let mut settings = settings.clone();
     let ipam = settings.ipam_config.get_or_insert_default();
-    // A leader of 0.2.0 or older assigns nothing on this network.
     let fixed = settings.driver_opts.get(ADDRESS_OPTION).into_iter();
     for ip in fixed.flat_map(|all| all.split(',')).map(str::trim) {
         if ip.contains(':') {
@@ -30,7 +29,7 @@ pub(crate) fn with_assigned_address<'a>(
     }
     if ipam.ipv4_address.is_empty() {
         return Err(Error::invalid(format!(
-            "no address was assigned on macvlan network {}, which all nodes share: give a container --ip; for a task, upgrade the leader",
+            "no address was assigned on macvlan network {}, which all nodes share: give a container --ip, or replace a task with `service update --force`",
             network.name
         )));
     }

@@ -121,7 +121,7 @@ pub(crate) async fn open_uni(link: &Link, channel: Channel) -> Result<SendStream
 }
 
 /// Opens a bidirectional stream, starts reading it and returns its send half. Returns `None` if no
-/// stream is available or the peer is too old to support this.
+/// stream is available or the peer refuses it.
 async fn open_bi(shared: &Arc<Shared>, link: &Arc<Link>, channel: Channel) -> Option<SendStream> {
     let opened = codec::with_timeout(limits::OPEN_BI_TIMEOUT, async {
         let opened = link.connection.open_bi().await;

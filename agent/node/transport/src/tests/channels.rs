@@ -105,7 +105,7 @@ fn gossip_updates_and_consensus_use_unidirectional_streams() {
 }
 
 #[test]
-fn lanes_fall_back_to_unidirectional_streams_for_an_older_peer() {
+fn lanes_fall_back_to_unidirectional_streams_if_the_peer_refuses() {
     smol::future::block_on(async {
         let (manager, worker, connection) = raw_pair().await;
         for ((_, message, _), fallback) in bi_samples()

@@ -23,9 +23,7 @@ pub(super) fn status(inv: &Invocation) -> CliResult {
     let path = imported.unwrap_or(path);
     if !path.exists() {
         return Err(format!(
-            "{} does not exist: name an imported fleet, or the directory that `skep fleet init` wrote. If skep 0.2.0 \
-             wrote it, run `skep access create admin --role admin` on an upgraded manager, and \
-             copy {ADMIN_FILE} into it",
+            "{} does not exist: name an imported fleet, or the directory that `skep fleet init` wrote",
             path.display()
         )
         .into());

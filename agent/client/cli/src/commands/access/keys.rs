@@ -19,14 +19,6 @@ const LISTING: Listing = Listing {
     headers: &[("ID", "ID"), ("Name", "NAME"), ("Role", "ROLE")],
 };
 
-fn fetch(client: &Client) -> CliResult<Vec<AccessKey>> {
-    client.access_keys().map_err(|error| if error.is_not_found() {
-        Exit::failure("this swarm takes no access keys: this node and the leader need skep 0.3.0 or later")
-    } else {
-        error.into()
-    })
-}
-
 pub(super) fn create(inv: &Invocation) -> CliResult {
     let name = &inv.operands[0];
     check_name(name)?;
@@ -47,7 +39,6 @@ fn create_key(client: &Client, name: &str, role: Role, path: &str) -> CliResult 
     if Path::new(path).exists() || path == "-" {
         return Err(format!("{path} is not a new file: name another with --output").into());
     }
-    fetch(client)?;
     let swarm = client.inspect_swarm()?;
     let info = client.info()?;
     let fleet = match client.host() {
@@ -80,7 +71,7 @@ fn create_key(client: &Client, name: &str, role: Role, path: &str) -> CliResult 
 }
 
 pub(super) fn list(inv: &Invocation) -> CliResult {
-    let mut keys = fetch(&inv.client)?;
+    let mut keys = inv.client.access_keys()?;
     keys.sort_by_cached_key(|key| key.name.clone());
     let row = |key: AccessKey| {
         let row = Row::new().with("ID", key.id).with("Name", key.name);
@@ -99,7 +90,8 @@ fn revoke(client: &Client, names: &[String], force: bool) -> CliResult {
         Host::Fleet(fleet) => fleets::key_id(fleet).ok(),
         _ => None,
     };
-    let own = fetch(client)?
+    let own = client
+        .access_keys()?
         .into_iter()
         .find(|key| Some(&key.id) == own.as_ref());
     let is_own = |name: &&String| own.as_ref().is_some_and(|key| key.name == **name);
@@ -107,7 +99,7 @@ fn revoke(client: &Client, names: &[String], force: bool) -> CliResult {
     let mut failures = Vec::new();
     // The key in use goes last. Its revocation closes the connection, often before the response.
     for name in others.chain(names.iter().find(is_own)) {
-        // Released nodes tell a revocation only by the reason with which they close the connection.
+        // A node tells a revocation only by the reason with which it closes the connection.
         let is_closed = |error: &RequestError| {
             is_own(&name) && error.message.ends_with(skep_remote::protocol::REVOKED)
         };

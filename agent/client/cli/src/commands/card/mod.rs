@@ -14,7 +14,6 @@ mod release;
 mod system;
 #[cfg(test)]
 mod tests;
-mod version;
 
 use crate::args::command::{Arity, Command, Invocation};
 use fat::Fat;
@@ -116,8 +115,6 @@ fn make(options: &Options) -> CliResult<Card> {
     // Everything that can be checked is checked before the slow unpacking.
     let provision = Provision::list(&options.provision)?;
     let bundles = board_check::check(&options.provision)?;
-    let files = provision.entries.iter().map(|entry| entry.source.as_path());
-    let needs = version::needs(&options.provision, files)?;
     let named_release = options.release.as_deref().map(Release::open).transpose()?;
     check_output(output, options, &provision)?;
     check_output(&manifest_path, options, &provision)?;
@@ -132,7 +129,7 @@ fn make(options: &Options) -> CliResult<Card> {
         Some(release) => release,
         None => Release::find(system.arch, &options.release_dirs, &options.binary)?,
     };
-    release.check(system.arch, &needs)?;
+    release.check_arch(system.arch)?;
     let cmdline = new_cmdline(&fat, system.arch).with_path(from)?;
     check_space(&fat, &provision, &release).with_path(from)?;
     provision.copy_to(&fat)?;

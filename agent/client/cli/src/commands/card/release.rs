@@ -1,16 +1,17 @@
 //! Chooses the release archive that a card installs, or makes one from this program.
 
 use super::WithPath;
-use super::version::{self, Need, Version};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use skep_console::exit::{self, CliResult, Exit};
-use skep_images::release::{ARCHIVE_BYTES_MAX, Arch, extract_binary};
+use skep_images::release::{ARCHIVE_BYTES_MAX, Arch, Contents, extract_binary};
 use skep_tree::{Entry, Format, TarWriter};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
+/// The version of this program.
+pub(super) const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 const TAR_MAGIC: &[u8] = b"ustar";
 const TAR_MAGIC_OFFSET: usize = 257;
@@ -41,27 +42,32 @@ pub(super) struct Release {
     pub(super) source: PathBuf,
     pub(super) archive: Vec<u8>,
     arch: Arch,
-    version: Option<Version>,
 }
 
 impl Release {
     pub(super) fn open(path: &Path) -> CliResult<Self> {
         let archive = compress_if_plain(read(path)?).with_path(path)?;
-        let mut binary = Vec::new();
-        let arch = check_archive(&archive, &mut binary)
-            .map_err(|e| format!("{e}; use an intact skep_VERSION_ARCH.tar.gz"));
+        let contents = check_archive(&archive)
+            .map_err(|e| format!("{e}; use an intact skep_VERSION_ARCH.tar.gz"))
+            .with_path(path)?;
+        // A custom build may name no version and still work, so this is only a warning.
+        if contents.version.is_none() {
+            exit::warn(&format!(
+                "WARNING: {} names no version of skep, so it may not read the card's settings.",
+                path.display()
+            ));
+        }
         Ok(Self {
             source: path.to_owned(),
-            arch: arch.with_path(path)?,
-            version: Version::of_archive(&archive, &binary),
             archive,
+            arch: contents.architecture,
         })
     }
 
     /// Takes this version's archive for `arch` from the first of `dirs` that has it, or else packs
     /// `binary`.
     pub(super) fn find(arch: Arch, dirs: &[PathBuf], binary: &Path) -> CliResult<Self> {
-        let top = format!("skep_{}_{arch}", version::OWN);
+        let top = format!("skep_{OWN_VERSION}_{arch}");
         let name = format!("{top}.tar.gz");
         let mut paths = dirs
             .iter()
@@ -86,34 +92,10 @@ impl Release {
             source: binary.to_owned(),
             archive: pack(&top, &program)?,
             arch,
-            version: Some(Version::own()),
         })
     }
 
-    /// Fails unless this skep runs on `arch` and reads all of `needs`. Every archive passes here,
-    /// however it was chosen.
-    pub(super) fn check(&self, arch: Arch, needs: &[Need]) -> CliResult {
-        self.check_arch(arch)?;
-        // A custom build may name no version and still read the settings, so this is only a warning.
-        let Some(found) = self.version else {
-            exit::warn(&format!(
-                "WARNING: {} names no version of skep, so it may not read the card's settings.",
-                self.source.display()
-            ));
-            return Ok(());
-        };
-        let Some(need) = needs.iter().find(|need| need.since > found) else {
-            return Ok(());
-        };
-        Err(format!(
-            "its skep {found} cannot read {}: use the archive of skep {}",
-            need.what,
-            version::OWN
-        ))
-        .with_path(&self.source)
-    }
-
-    fn check_arch(&self, arch: Arch) -> CliResult {
+    pub(super) fn check_arch(&self, arch: Arch) -> CliResult {
         if self.arch == arch {
             return Ok(());
         }
@@ -150,17 +132,16 @@ fn compress_if_plain(archive: Vec<u8>) -> io::Result<Vec<u8>> {
     gzip.finish()
 }
 
-/// Checks that a board can unpack and install an archive. Copies its binary, and returns that
-/// binary's architecture.
-fn check_archive(archive: &[u8], binary: &mut Vec<u8>) -> Result<Arch, String> {
-    let contents = extract_binary(archive, binary).map_err(|e| e.to_string())?;
+/// Checks that a board can unpack and install an archive.
+fn check_archive(archive: &[u8]) -> Result<Contents, String> {
+    let contents = extract_binary(archive, &mut io::sink()).map_err(|e| e.to_string())?;
     if !archive.starts_with(GZIP_MAGIC) {
         return Err("it is not compressed with gzip".into());
     }
     if !contents.has_installer {
         return Err("it has no install script".into());
     }
-    Ok(contents.architecture)
+    Ok(contents)
 }
 
 fn pack(top: &str, program: &[u8]) -> io::Result<Vec<u8>> {

@@ -72,20 +72,8 @@ const LISTING: Listing = Listing {
     ],
 };
 
-fn boards(client: &Client) -> CliResult<Vec<BoardSystem>> {
-    client.board_systems().map_err(|error| {
-        if error.is_not_found() {
-            Exit::failure(
-                "this node or its leader is too old for \"skep os\": run \"skep swarm upgrade\"",
-            )
-        } else {
-            error.into()
-        }
-    })
-}
-
 fn list(inv: &Invocation) -> CliResult {
-    let boards = boards(&inv.client)?;
+    let boards = inv.client.board_systems()?;
     let rows = boards.iter().map(|board| {
         let inventory = board.inventory.clone().unwrap_or_default();
         Row::new()
@@ -130,8 +118,6 @@ fn apply(inv: &Invocation) -> CliResult {
         )));
     }
     let losses = accepted_losses(&inv.flags)?;
-    // This finds an older leader before anything is read or sent.
-    boards(&inv.client)?;
     let options = Options::from_flags(&inv.flags, &inv.operands, &OS_UPDATE)?;
     let status = OS_UPDATE.run(&inv.client, &options, || {
         let mut loaded = load(Path::new(&inv.operands[0]), &passphrase::source(&inv.flags))?;
@@ -143,7 +129,7 @@ fn apply(inv: &Invocation) -> CliResult {
         status.state,
         UpgradeState::Complete | UpgradeState::AwaitingReturns
     ) {
-        warn_of_notes(&boards(&inv.client).unwrap_or_default());
+        warn_of_notes(&inv.client.board_systems().unwrap_or_default());
     }
     Ok(())
 }

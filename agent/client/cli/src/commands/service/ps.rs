@@ -97,7 +97,7 @@ fn status_notes(service: &Service) -> Vec<String> {
         return Vec::new();
     };
     let name = &service.spec.name;
-    // Docker's API has one field for both, which released leaders fill in this way too.
+    // Docker's API has one field for both.
     let message = UpdateMessage::parse(&status.message);
     let mut notes = Vec::new();
     if !matches!(status.state, UpdateState::Unset | UpdateState::Completed) {

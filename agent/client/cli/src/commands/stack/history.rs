@@ -9,7 +9,6 @@ use skep_control::model::replication::WaysBack;
 use skep_control::model::stack::StackRevision;
 use skep_data::rollback::Rollback;
 use skep_deploy::names::check_name;
-use skep_deploy::stack::explain_missing_history;
 
 pub(super) const HISTORY: Command = Command::new(
     &["stack history"],
@@ -48,10 +47,7 @@ const LISTING: Listing = Listing {
 fn history(inv: &Invocation) -> CliResult {
     let name = &inv.operands[0];
     check_name(name)?;
-    let stack = inv
-        .client
-        .inspect_stack(name)
-        .map_err(explain_missing_history)?;
+    let stack = inv.client.inspect_stack(name)?;
     if stack.services.is_empty() {
         return Err(Exit::failure(format!("nothing found in stack: {name}")));
     }

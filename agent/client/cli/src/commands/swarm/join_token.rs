@@ -80,15 +80,8 @@ fn apply_limits(client: &Client, options: &Options<'_>, spec: &mut Value) -> Cli
     if restarted.is_empty() {
         return Ok(false);
     }
-    // An older leader would store the labels and admit everyone.
-    if client
-        .join_allowance(role)
-        .is_err_and(|error| error.is_not_found())
-    {
-        return Err(Exit::failure(
-            "the swarm's leader cannot limit join tokens: upgrade the managers first",
-        ));
-    }
+    // Docker's daemon lacks this route. It would store the labels, and admit everyone.
+    client.join_allowance(role)?;
     spec.at_mut("Labels")
         .set(JOIN_RESTART_LABEL, restarted.join(" "));
     Ok(true)
@@ -100,12 +93,7 @@ fn print_limits(client: &Client, role: NodeRole, labels: &Labels) -> CliResult {
     if !labels.contains_key(names.uses) && !labels.contains_key(names.expires_after) {
         return Ok(());
     }
-    exit::print_line(&match client.join_allowance(role) {
-        Err(error) if error.is_not_found() => {
-            "The swarm's leader is too old to enforce this token's limits.".to_owned()
-        }
-        left => describe(left?),
-    })
+    exit::print_line(&describe(client.join_allowance(role)?))
 }
 
 fn describe(left: JoinAllowance) -> String {

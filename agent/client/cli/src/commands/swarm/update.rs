@@ -4,10 +4,10 @@ use super::settings::Settings;
 use super::unlock;
 use crate::args::command::Invocation;
 use crate::args::flags::Flags;
-use crate::{health, opts};
+use crate::opts;
 use skep_client::Client;
 use skep_client::host::Host;
-use skep_console::exit::{self, CliResult, Exit};
+use skep_console::exit::{self, CliResult};
 use skep_control::labels::{AUTOPILOT_LABEL, BUNDLE_KEYS_LABEL, REBALANCE_LABEL, Scope};
 use skep_control::model::STICKY_LABEL;
 use skep_project::PassphraseSource;
@@ -86,17 +86,10 @@ fn update(client: &Client, options: &Options<'_>) -> CliResult<Swarm> {
     }
     client.update_swarm(&swarm, None)?;
     if let Some(urls) = &options.alert_urls {
-        health::alerts::store_urls(client, urls)?;
+        client.set_alert_urls(urls)?;
     }
     if let Some(passphrase) = &options.bundle_passphrase {
-        match client.set_bundle_passphrase(passphrase) {
-            Err(error) if error.is_not_found() => {
-                return Err(Exit::failure(
-                    "this node or its leader is too old to change the passphrase: run `skep swarm upgrade`",
-                ));
-            }
-            stored => stored?,
-        }
+        client.set_bundle_passphrase(passphrase)?;
         skep_project::files::known_passphrases::remember(passphrase);
     }
     Ok(swarm.typed)

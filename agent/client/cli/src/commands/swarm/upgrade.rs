@@ -37,15 +37,7 @@ fn upgrade(inv: &Invocation) -> CliResult {
 
 fn start(client: &Client, paths: &[String], trial: Trial) -> CliResult {
     let spec = read_spec(paths, trial)?;
-    match client.verify_upgrade(&spec) {
-        Err(error) if error.is_not_found() => {
-            return Err(Exit::failure(
-                "this agent or the swarm's leader is too old for \"swarm upgrade\": install the \
-                 release on the managers by hand",
-            ));
-        }
-        verified => verified?,
-    }
+    client.verify_upgrade(&spec)?;
     for (path, archive) in paths.iter().zip(&spec.archives) {
         exit::print_line(&format!(
             "Sending {} ({})",

@@ -32,8 +32,6 @@ enum Message {
     Error(String),
     #[serde(untagged)]
     Done {
-        /// The other two as one text. Scripts for 0.4.0 read it, and the page does not.
-        done: String,
         stack: String,
         warnings: String,
     },
@@ -116,16 +114,11 @@ fn run(
     match send(client, &file.path, request, &mut on_event) {
         Ok(stack) => {
             let warnings = transcript.warnings().trim_end().to_owned();
-            let text = format!("Deployed the project {stack}.\n{warnings}");
-            Message::Done {
-                done: text.trim_end().to_owned(),
-                stack,
-                warnings,
-            }
+            Message::Done { stack, warnings }
         }
         Err(mut failure) => {
-            if failure.cause == Cause::Unsupported {
-                failure.message += ". For an older fleet, use `skep bundle deploy`.";
+            if failure.cause == Cause::Oversize {
+                failure.message += ", or use `skep bundle deploy`.";
             }
             let text = transcript.of_failure(&failure);
             Message::Error(

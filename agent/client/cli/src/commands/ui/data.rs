@@ -36,10 +36,5 @@ pub(super) async fn backup(hub: &Hub) -> RequestResult<Value> {
 }
 
 fn explain(error: RequestError, consequence: &str) -> RequestError {
-    let cause = if error.is_not_found() {
-        "the leader, or the board that -H names, is too old. Upgrade it with `skep swarm upgrade`."
-    } else {
-        error.message.as_str()
-    };
-    RequestError::local(format!("{consequence}: {cause}"))
+    RequestError::local(format!("{consequence}: {}", error.message))
 }

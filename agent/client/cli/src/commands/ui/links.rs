@@ -66,7 +66,7 @@ pub(super) fn of_service<'a>(
     let mut tasks: Vec<Task> = Vec::new();
     let mut nodes: Vec<Node> = Vec::new();
     for (task, node) in running.take(LINKS_MAX) {
-        let mut ports = own_ports(service, task);
+        let mut ports = task.ports.clone();
         if uses_host_network(service) {
             ports.extend_from_slice(exposed);
         }
@@ -91,16 +91,4 @@ pub(super) fn of_service<'a>(
     let urls = urls_of(service, &tasks, &nodes);
     let shown = urls.iter().take(LINKS_MAX);
     shown.map(ToString::to_string).collect()
-}
-
-/// Returns the ports that a task publishes on its own node.
-fn own_ports(service: &Service, task: &model::Task) -> Vec<Port> {
-    if !task.ports.is_empty() {
-        return task.ports.clone();
-    }
-    // An older leader sends no ports with a task, so those with a fixed number are taken from
-    // the service.
-    let mut ports = service.endpoint.ports.clone();
-    ports.retain(|port| port.publish_mode == "host" && port.published_port != 0);
-    ports
 }

@@ -23,8 +23,6 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(6);
 /// Nodes gossip their load once a minute.
 const GOSSIP_INTERVAL: Duration = Duration::from_secs(60);
 
-const NO_CONDITIONS: &str = "Trouble is not shown, because the board that -H names has a version of skep that does not judge it. Upgrade it with `skep swarm upgrade`.";
-const TOO_OLD: &str = "This board, or the one that -H names, has a version of skep that sends no findings or measurements. Upgrade it with `skep swarm upgrade`.";
 const FORBIDDEN: &str = "A restricted worker may not ask other boards for their findings. Name a manager with -H, or run `skep swarm update --worker-access full` on one.";
 
 /// The time of each node's last poll.
@@ -94,7 +92,6 @@ pub(super) async fn health(hub: Arc<Hub>) {
                     conditions: Some(all.conditions),
                 };
             }
-            Err(error) if error.is_not_found() => state.health = unknown(NO_CONDITIONS),
             Err(error) if error.status.is_some() => state.health = unknown(reason(&error)),
             // A node that is out of reach leaves its last known state.
             Err(_) => "The board has not answered.".clone_into(&mut state.health.note),
@@ -137,7 +134,6 @@ pub(super) async fn nodes_in_view(hub: Arc<Hub>) {
         for id in reports.take(nodes, REPORT_INTERVAL) {
             let report = within(REQUEST_TIMEOUT, hub.client().fetch_node_report(&id)).await;
             let report = report.map_err(|error| match error.status {
-                Some(404) => TOO_OLD.to_owned(),
                 Some(403) => FORBIDDEN.to_owned(),
                 _ => error.message,
             });

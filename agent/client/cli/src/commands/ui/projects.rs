@@ -10,13 +10,8 @@ use skep_control::model::updates::{ImageStatus, short_digest};
 use skep_types::timeline::Timeline;
 use std::sync::Arc;
 
-const NO_TIMELINE: &str = "Only revisions are listed, because the fleet is too old to list a project's restore points and backups. Upgrade it with `skep swarm upgrade`.";
-
 pub(super) async fn timeline(hub: &Hub, project: &str) -> RequestResult<Value> {
-    let Timeline { entries, warnings } = match hub.client().fetch_stack_timeline(project).await {
-        Err(error) if error.is_missing_route() => return Err(RequestError::local(NO_TIMELINE)),
-        result => result?,
-    };
+    let Timeline { entries, warnings } = hub.client().fetch_stack_timeline(project).await?;
     let entries = entries.iter().map(|entry| {
         json!({
             "name": entry.name,

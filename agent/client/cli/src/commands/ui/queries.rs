@@ -16,11 +16,6 @@ use skep_units::percent_decode;
 use std::collections::BTreeSet;
 
 const HOUR_MS: i64 = 3_600_000;
-const TOO_OLD: &str =
-    "This needs skep 0.3.0 or later on the leader and on the board that -H names.";
-const NO_POINTS: &str =
-    "This fleet has no restore points: upgrade the leader and the board that -H names.";
-const NO_CHANGES: &str = "The leader is too old to report what a revision changed. Upgrade it with `skep swarm upgrade`.";
 
 /// Returns `None` if `path` is no query.
 pub(super) async fn answer(
@@ -38,22 +33,12 @@ pub(super) async fn answer(
     }))
 }
 
-/// Explains the error of a route that the early versions lack.
-fn explain(error: RequestError) -> RequestError {
-    if error.is_not_found() {
-        RequestError::local(TOO_OLD)
-    } else {
-        error
-    }
-}
-
 async fn timeline(hub: &Hub, hours: Option<i64>) -> RequestResult<Value> {
     let since = hours.map_or(0, |it| now().saturating_sub(it.saturating_mul(HOUR_MS)));
     let Timeline { events, gaps } = hub
         .client()
         .fetch_timeline(&api_time(now()), &api_time(since))
-        .await
-        .map_err(explain)?;
+        .await?;
     let events: Value = events
         .iter()
         .map(|it| {
@@ -68,8 +53,8 @@ async fn timeline(hub: &Hub, hours: Option<i64>) -> RequestResult<Value> {
 
 async fn volumes(hub: &Hub) -> RequestResult<Value> {
     let client = hub.client();
-    let VolumeReply { volumes, .. } = client.fetch_replicated_volumes().await.map_err(explain)?;
-    let locations = client.fetch_volume_locations().await.map_err(explain)?;
+    let VolumeReply { volumes, .. } = client.fetch_replicated_volumes().await?;
+    let locations = client.fetch_volume_locations().await?;
     let names = volumes.iter().map(|it| &it.name);
     let names: BTreeSet<_> = names.chain(locations.iter().map(|it| &it.name)).collect();
     Ok(names.into_iter().map(|name| {
@@ -94,12 +79,7 @@ async fn volumes(hub: &Hub) -> RequestResult<Value> {
 }
 
 async fn points(hub: &Hub, volume: &str) -> RequestResult<Value> {
-    let PointList { points, warnings } = match hub.client().fetch_restore_points(volume).await {
-        Err(error) if error.is_missing_route() => {
-            return Err(RequestError::local(NO_POINTS));
-        }
-        result => result?,
-    };
+    let PointList { points, warnings } = hub.client().fetch_restore_points(volume).await?;
     let points: Value = points
         .iter()
         .map(|point| {
@@ -122,12 +102,7 @@ async fn revisions(hub: &Hub, stack: &str) -> RequestResult<Value> {
         updates,
         is_project,
         ..
-    } = hub
-        .client()
-        .fetch_stack_with_changes(stack)
-        .await
-        .map_err(explain)?;
-    let note = if changes.is_some() { "" } else { NO_CHANGES };
+    } = hub.client().fetch_stack_with_changes(stack).await?;
     let changes = changes.unwrap_or_default();
     let mut revisions = Vec::new();
     for revision in &history.revisions {
@@ -144,8 +119,8 @@ async fn revisions(hub: &Hub, stack: &str) -> RequestResult<Value> {
             "changes": own.map(shown_changes),
         }));
     }
-    let images = updates.map(|images| images.iter().map(shown_image).collect::<Value>());
-    Ok(json!({"revisions": revisions, "note": note, "images": images, "isProject": is_project}))
+    let images: Value = updates.iter().flatten().map(shown_image).collect();
+    Ok(json!({"revisions": revisions, "images": images, "isProject": is_project}))
 }
 
 /// The details name what has changed, and quote no value besides images and replica counts.

@@ -79,11 +79,7 @@ impl NodeSizes {
                 }
             }
             Err(error) => {
-                let cause = if error.is_missing_route() {
-                    "the board that -H names passes no requests on. Upgrade it with `skep swarm upgrade`."
-                } else {
-                    reason(&error)
-                };
+                let cause = reason(&error);
                 note = format!("The sizes on {node_name} are unknown: {cause}");
             }
         }

@@ -502,27 +502,23 @@ mod tests {
             "TaskTemplate": {"ContainerSpec": {"Mounts": [mount]}},
         });
         let endpoint = json!({"Ports": [port("ingress", 8080), port("host", 9090)]});
-        // An older leader sends no ports with a task.
-        for (ports, expected) in [
-            (json!([port("host", 9091)]), "http://10.0.0.2:9091"),
-            (json!([]), "http://10.0.0.2:9090"),
-        ] {
-            let all = json!({
-                "Nodes": [{"ID": "n", "Status": {"State": "ready", "Addr": "10.0.0.2"}}],
-                "Services": [{"ID": "s", "Spec": spec, "Endpoint": endpoint}],
-                "Tasks": [{
-                    "ID": "t", "ServiceID": "s", "NodeID": "n",
-                    "State": "running", "DesiredState": "running", "Ports": ports,
-                }],
-            });
-            let mut state = State::default();
-            state.replace(skep_types::decode(all).unwrap(), 0);
-            let shown = update(&mut state);
-            let service = &shown["services"][0];
-            assert_eq!(service["links"], json!(["http://10.0.0.50:8080", expected]));
-            assert_eq!(service["mounts"][0]["source"], "share");
-            assert!(!shown.to_string().contains("hunter2"));
-        }
+        let ports = json!([port("host", 9091)]);
+        let expected = "http://10.0.0.2:9091";
+        let all = json!({
+            "Nodes": [{"ID": "n", "Status": {"State": "ready", "Addr": "10.0.0.2"}}],
+            "Services": [{"ID": "s", "Spec": spec, "Endpoint": endpoint}],
+            "Tasks": [{
+                "ID": "t", "ServiceID": "s", "NodeID": "n",
+                "State": "running", "DesiredState": "running", "Ports": ports,
+            }],
+        });
+        let mut state = State::default();
+        state.replace(skep_types::decode(all).unwrap(), 0);
+        let shown = update(&mut state);
+        let service = &shown["services"][0];
+        assert_eq!(service["links"], json!(["http://10.0.0.50:8080", expected]));
+        assert_eq!(service["mounts"][0]["source"], "share");
+        assert!(!shown.to_string().contains("hunter2"));
     }
 
     #[test]

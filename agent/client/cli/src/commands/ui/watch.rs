@@ -5,14 +5,11 @@ use super::model::SwarmState;
 use super::time::now;
 use super::upstream::{REQUEST_TIMEOUT, reason, within};
 use skep_base::backoff::Backoff;
-use skep_client::filters::Filters;
 use skep_client::host::Host;
 use skep_client::{Download, RequestError, RequestErrorKind, RequestResult, decode};
-use skep_types::overview::{Changes, TaskSummary};
-use skep_types::service::Service;
+use skep_types::overview::Changes;
 use skep_types::state::LocalNodeState;
 use skep_types::system::{Info, SwarmInfo};
-use skep_types::task::Task;
 use smol::Timer;
 use smol::future::FutureExt as _;
 use std::sync::Arc;
@@ -27,10 +24,6 @@ const SLOW_ELECTION: Duration = Duration::from_secs(2);
 /// Pause before the node is asked again. It doubles while the node is out of reach.
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(8);
-/// Pause between two listings of a leader that has no stream of changes.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Each listed task lengthens that pause: 5,000 tasks are listed every 12 seconds.
-const POLL_INTERVAL_PER_TASK: Duration = Duration::from_millis(2);
 
 const NO_SWARM: &str = "This board is not in a fleet. Create one with `skep swarm init`, or join one with `skep swarm join`.";
 const LOCKED: &str = "This manager is locked. Run `skep swarm unlock` and enter the unlock key.";
@@ -109,7 +102,6 @@ async fn follow_member(hub: &Hub, swarm: &SwarmInfo) {
     };
     let result = match opening.as_mut().or(slow).await {
         Ok(download) => follow(hub, download).await,
-        Err(error) if error.is_not_found() => poll(hub).await,
         Err(error) => Err(error),
     };
     match result.map_err(|error| (error.status, error.message)) {
@@ -166,53 +158,4 @@ fn show_listing(hub: &Hub, all: Changes) {
         state.replace(all, now());
         state.set_condition(SwarmState::Ok, "");
     });
-}
-
-/// Lists everything once, for a leader of the released version.
-async fn poll(hub: &Hub) -> RequestResult<()> {
-    let client = hub.client();
-    let listing = async {
-        let nodes = client.fetch_nodes().await?;
-        let services = client.fetch_services_with_status().await?;
-        let tasks = client.fetch_tasks(&Filters::default()).await?;
-        let tasks = tasks.into_iter().map(|it| summarize(it, &services));
-        Ok(Changes {
-            nodes,
-            tasks: tasks.collect(),
-            services,
-            ..Changes::default()
-        })
-    };
-    let all = within(REQUEST_TIMEOUT, listing).await?;
-    let count = u32::try_from(all.tasks.len()).unwrap_or(u32::MAX);
-    show_listing(hub, all);
-    Timer::after(POLL_INTERVAL + POLL_INTERVAL_PER_TASK * count).await;
-    Ok(())
-}
-
-fn summarize(task: Task, services: &[Service]) -> TaskSummary {
-    let service = services.iter().find(|it| it.id == task.service_id);
-    let current = service.map(|it| &it.spec.task_template);
-    let status = skep_control::model::TaskStatus {
-        state: serde_json::from_value(task.status.state.as_str().into()).unwrap_or_default(),
-        err: task.status.err,
-        ..Default::default()
-    };
-    TaskSummary {
-        err: status.public_error(),
-        up_to_date: current.is_some_and(|spec| {
-            spec.force_update == task.spec.force_update
-                && spec.container_spec == task.spec.container_spec
-        }),
-        id: task.id,
-        service_id: task.service_id,
-        node_id: task.node_id,
-        slot: task.slot,
-        image: task.spec.container_spec.image,
-        state: task.status.state,
-        desired_state: task.desired_state,
-        message: task.status.message,
-        time_nano: task.status.timestamp.0,
-        ports: task.status.port_status.ports,
-    }
 }

@@ -154,12 +154,18 @@ fn restore_with(
         with_access_keys: false,
         only_data_of: None,
     };
+    let request_bytes_max = if node.script().fits_one_request {
+        DEPLOY_BYTES_MAX
+    } else {
+        0
+    };
     restore_opened(
         &node.client(),
         &options,
         node::nodes(),
         &source,
         backup_of(specs),
+        request_bytes_max,
     )
 }
 
@@ -232,9 +238,9 @@ fn after_any_failed_request_on_a_new_card_a_second_run_finishes() {
 }
 
 #[test]
-fn a_client_that_is_cut_off_at_any_request_leaves_all_or_nothing_to_a_new_leader() {
+fn a_client_that_is_cut_off_at_any_request_leaves_all_or_nothing_to_the_leader() {
     let mut before = running_swarm();
-    before.has_new_leader = true;
+    before.fits_one_request = true;
     for (index, request) in requests_of_a_restore(&before).iter().enumerate() {
         let replaces_files =
             request.path.ends_with("/finish") && request.parameter("check").is_none();
@@ -280,7 +286,7 @@ fn only_files_that_descend_from_the_backups_stay_without_a_choice() {
             (Choice::Replace, Some(true)),
         ] {
             let node = ScriptedNode::start(Swarm::default());
-            node.script().has_new_leader = true;
+            node.script().fits_one_request = true;
             node.script().copies.insert("a_one".into(), present.clone());
             let outcome = restore_with(&node, &own_services("saved"), choice);
             let swarm = node.script().clone();

@@ -29,8 +29,8 @@ pub(super) struct Swarm {
     pub(super) paths: BTreeSet<String>,
     /// What the nodes have in the place of each volume, by its name.
     pub(super) copies: BTreeMap<String, DataCopy>,
-    /// The leader takes a restore over, and finishes it at once.
-    pub(super) has_new_leader: bool,
+    /// The services fit one request, so the leader takes the restore over. It finishes it at once.
+    pub(super) fits_one_request: bool,
     record: Option<DataRestore>,
     sessions: BTreeMap<String, Session>,
 }
@@ -196,7 +196,6 @@ impl Script for Swarm {
                 stack.history.revisions.push(revision);
                 Reply::json(&stack)
             }
-            (_, ["data", "restore"]) if !self.has_new_leader => Reply::error(404, "page not found"),
             ("GET", ["data", "restore"]) => list(self.record.iter()),
             ("POST", ["data", "restore"]) => {
                 self.take_over(request.json());

@@ -191,10 +191,7 @@ impl Swarm {
     }
 
     fn stack(&self) -> Stack {
-        let mut stack = Stack {
-            knows_compose: true,
-            ..Stack::default()
-        };
+        let mut stack = Stack { ..Stack::default() };
         let mut revision = StackRevision::default();
         revision.status = RevisionStatus::Deployed;
         stack.history.revisions.push(revision);

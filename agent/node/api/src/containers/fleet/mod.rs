@@ -71,10 +71,10 @@ async fn other_nodes<B: SwarmView>(node: &B) -> Vec<Contact> {
     contacts.await
 }
 
-/// Returns true for the answer of a node that will not show its containers to this one: this is a
-/// restricted worker, or that node runs an older version.
+/// Returns true for the answer of a node that will not show its containers to this one, which is a
+/// restricted worker.
 fn is_declined(kind: Kind) -> bool {
-    matches!(kind, Kind::Forbidden | Kind::NotFound)
+    kind == Kind::Forbidden
 }
 
 /// Lists the tasks' containers on other nodes.
@@ -155,7 +155,7 @@ pub(super) async fn creation_time<B: Containers + Peers>(
         let inspected = proxy::get_json(node, contact, &uri, NODE_TIMEOUT).await;
         match inspected.and_then(proxy::decode_object::<ContainerInspect>) {
             Ok(container) => return Ok(container.created),
-            Err(error) if is_declined(error.kind) => {}
+            Err(error) if error.kind == Kind::NotFound || is_declined(error.kind) => {}
             Err(error) => return Err(error),
         }
     }

@@ -341,6 +341,7 @@ fn an_upgraded_connection_is_relayed_to_the_other_node() {
 }
 
 mod compat {
+    /// The list has the internal routes too, because the nodes and clients of 0.5.0 call them.
     #[test]
     fn released_routes_remain() {
         skep_compat::names("routes", crate::router::<super::Stub>().patterns());

@@ -84,7 +84,7 @@ export interface Health {
   partial: boolean;
   /** Why they are unknown or incomplete, or why alerts fail. May be empty. */
   note: string;
-  /** Null without an access key, and if the node is too old to report it. */
+  /** Null without an access key. */
   role: Role | null;
 }
 
@@ -259,8 +259,8 @@ export interface LogLine {
   text: string;
 }
 
-/** The last one is `done` or `error`. The rollout itself then shows in the services. */
-export type DeployMessage = { progress: string } | { done: string; stack: string; warnings: string } | { error: string };
+/** The last one is `stack` or `error`. The rollout itself then shows in the services. */
+export type DeployMessage = { progress: string } | { stack: string; warnings: string } | { error: string };
 
 export interface LogSearch {
   /** Oldest first. Of too many, the first ones if `since` was given, and else the last ones. */
@@ -366,10 +366,8 @@ export interface Point {
 export interface StackHistory {
   /** Oldest first. */
   revisions: Revision[];
-  /** Why no revision has its changes. May be empty. */
-  note: string;
-  /** Those that the fleet watches for newer ones. Null if the leader is too old. */
-  images: WatchedImage[] | null;
+  /** Those that the fleet watches for newer ones. */
+  images: WatchedImage[];
   /** Whether it is a Compose project. */
   isProject: boolean;
 }
@@ -410,7 +408,7 @@ export interface Revision {
   status: "deploying" | "deployed" | "failed" | "interrupted";
   message: string;
   current: boolean;
-  /** Null if no earlier revision is kept, or the leader is too old. */
+  /** Null if no earlier revision is kept. */
   changes: Changes | null;
 }
 

@@ -72,7 +72,7 @@ function upload(file, stack) {
     const last = (status >= 400 ? { error: refusal(status, responseText) } : lastMessage(responseText)) ?? {
       error: `The file could not be read or sent, or ${NO_ANSWER}`,
     };
-    if ("done" in last) return show({ tone: "ok", title: `Deployed ${last.stack}`, text: last.warnings });
+    if ("stack" in last) return show({ tone: "ok", title: `Deployed ${last.stack}`, text: last.warnings });
     const text = "error" in last ? last.error : "The connection ended early. Check the project's services.";
     show({ tone: "problem", title: `Could not deploy ${file.name}`, text });
   };

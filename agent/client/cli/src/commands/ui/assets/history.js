@@ -27,7 +27,7 @@ export function createHistoryCard(stack) {
     limit = Infinity;
     redraw();
   };
-  const render = (/** @type {StackHistory} */ { revisions, note, isProject }) => {
+  const render = (/** @type {StackHistory} */ { revisions, isProject }) => {
     // The revisions are cheap to read and so more recent. A release may bring points and kept files.
     const states = revisions.map((one) => `${one.number} ${one.status} ${one.current}`).join();
     if (states !== knownStates) query.expire();
@@ -38,7 +38,7 @@ export function createHistoryCard(stack) {
     const releases = revisions.toReversed().map((revision) => {
       // The timeline puts a release after the point that was made for it.
       const { time } = entries.find(({ kind, name }) => kind === "release" && name === String(revision.number)) ?? revision;
-      return { time, row: revisionRow(stack, { ...revision, time }, note === "") };
+      return { time, row: revisionRow(stack, { ...revision, time }) };
     });
     const others = entries.filter((entry) => entry.kind !== "release" && !hidden.has(entry));
     const rows = [...releases, ...others.map((entry) => ({ time: entry.time, row: entryRow(entry) }))];
@@ -50,7 +50,7 @@ export function createHistoryCard(stack) {
         h("button.plain", { onclick: showAll }, `Show earlier points and backups (${number(hidden.size)})`)),
       isProject && entries.some(({ kind }) => kind === "point") &&
         cardNote(`To return to a restore point with its data, run \`skep compose rollback -p ${stack} POINT\`.`),
-      cardNote(revisions.length === 0 ? "The history starts with the next deploy by skep." : note),
+      revisions.length === 0 && cardNote("The history starts with the next deploy by skep."),
       cardNote(query.error)));
   };
   return { render, close: query.close };
@@ -68,15 +68,14 @@ function entryRow({ name, kind, time, description, advice }) {
 /**
  * @param {string} stack
  * @param {Revision} revision
- * @param {boolean} showsChanges
  */
-function revisionRow(stack, { number, time, source, status, message, current, changes }, showsChanges) {
+function revisionRow(stack, { number, time, source, status, message, current, changes }) {
   return h("li.entry.revision", { key: number },
     h("div", {},
       h("div.title", {}, h("h3", {}, `Revision ${number}`), badge({ tone: TONES[status], text: capitalized(status) })),
       h("p.detail", {}, [dated(time), source].filter(Boolean).join(" · ")),
       message && h("p", {}, message),
-      showsChanges && h("div.changes", {}, changeList(changes))),
+      h("div.changes", {}, changeList(changes))),
     // A revision that has failed is no way back.
     current ? h("b", {}, "Current") : status !== "failed" && stackAction(stack, number));
 }

@@ -12,7 +12,7 @@ export const NEWER = { tone: "busy", text: "Newer image" };
 
 /** @param {StackHistory} history */
 export function imagesCard({ images, isProject }) {
-  if (!images?.length) {
+  if (!images.length) {
     return isProject && h("div.card.remarks", {},
       cardNote("The fleet does not watch this project's images. `skep compose pull --dry-run` names those that have a newer one."));
   }

@@ -1,5 +1,4 @@
-//! Takes the leader's steps on the client: for a leader before 0.5.0, and for services that are too
-//! large for one request.
+//! Takes the leader's steps on the client, for services that are too large for one request.
 //!
 //! Invariants: no service is removed. The update that stops one also marks it as stopped by a restore,
 //! so the next restore starts it if this client dies.

@@ -1,10 +1,8 @@
-//! Deploys a bundle step by step from the client, where the route cannot: to a node or a leader of an
-//! older version, or if the stack is too large for one request.
+//! Deploys a bundle step by step from the client, if its stack is too large for one request.
 //!
 //! Invariants: no image is loaded for a stack that the leader would refuse. The swarm is not changed
 //! until the node has accepted the images and the signature, which also covers the stack.
 
-mod relay;
 mod secrets;
 
 use super::Options;
@@ -40,25 +38,9 @@ pub(super) fn deploy(
     let name = file.name(path, operand)?;
     let file_name = path.file_name().unwrap_or_default().to_string_lossy();
     let mut specs = file.specs(&name)?;
-    match client.inspect_stack(&name) {
-        Err(error) if error.status == Some(403) => {
-            let file_name = operand.map_or(file_name.into_owned(), |_| format!("{name}.skep"));
-            return relay::deploy(
-                client,
-                bundle,
-                &file.settings,
-                file_name,
-                passphrase,
-                options,
-            );
-        }
-        Ok(found)
-            if found.services.is_empty() && operand.or(file.settings.stack.as_ref()).is_none() =>
-        {
-            warn_of_new_stack(client, &name)?;
-        }
-        Err(error) if !error.is_not_found() => return Err(error.into()),
-        _ => {}
+    let is_named_by_file = operand.or(file.settings.stack.as_ref()).is_none();
+    if is_named_by_file && client.inspect_stack(&name)?.services.is_empty() {
+        warn_of_new_stack(client, &name)?;
     }
     let sealed_secrets = secrets::fill(
         client,
@@ -150,12 +132,7 @@ fn upload_bundle(client: &Client, bundle: &Bundle, is_quiet: bool) -> CliResult 
 
 /// Returns the partially uploaded layers and how many bytes the node has of each.
 fn upload_offsets(client: &Client, missing: &[Digest]) -> CliResult<BTreeMap<Digest, u64>> {
-    let offsets: Vec<u64> = match client.begun_blobs(missing) {
-        Ok(offsets) => offsets,
-        // Older nodes do not keep partial layers.
-        Err(error) if error.is_not_found() => return Ok(BTreeMap::new()),
-        Err(error) => return Err(error.into()),
-    };
+    let offsets = client.begun_blobs(missing)?;
     let offsets = missing.iter().copied().zip(offsets);
     Ok(offsets.filter(|(_, bytes)| *bytes > 0).collect())
 }
