@@ -3,8 +3,6 @@
 //!
 //! Invariant: a task is a backend only while it is running, healthy and desired to run.
 
-#[doc(hidden)]
-pub use crate::deprecated::discovery::*;
 use crate::model::*;
 use crate::wire::DirectoryEntry;
 use std::collections::{BTreeMap, BTreeSet};

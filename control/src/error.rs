@@ -2,8 +2,6 @@
 //!
 //! This leaf module lets lookups, requests and queries share one error type.
 
-#[doc(hidden)]
-pub use crate::deprecated::error::*;
 use std::fmt;
 
 /// Error from `/swarm` and the routes below it when the node is not in a swarm.

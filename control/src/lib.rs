@@ -6,8 +6,6 @@
 //! source other than a generator seeded at construction, and nothing iterates over a hash map. The
 //! crate's `clippy.toml` bans those APIs, and `tests/tidy` checks the imports.
 //!
-//! Items marked `#[doc(hidden)]` are internal to skep and may change, except the deprecated aliases.
-//!
 //! Start with [`engine`], which dispatches every input: API requests to [`request`], Raft messages
 //! to [`consensus`], and node liveness and records to [`gossip`]. The leader schedules tasks in
 //! [`plan`], and each node runs its own in [`worker`].
@@ -18,49 +16,37 @@ pub mod catalog;
 mod clock_skew;
 pub mod compose;
 pub mod consensus;
-mod deprecated;
 pub mod discovery;
 mod dispatcher;
 pub mod distribution;
 pub mod engine;
 pub mod error;
-#[doc(hidden)]
 pub mod floating;
 pub mod format;
 pub mod gossip;
-#[doc(hidden)]
 pub mod health;
 mod ipam;
-#[doc(hidden)]
 pub mod keyfile;
-#[doc(hidden)]
 pub mod labels;
 pub mod limits;
 mod liveness;
 pub mod membership;
 pub mod model;
-#[doc(hidden)]
 pub mod nightly;
 mod outages;
 pub mod plan;
 pub mod random;
 pub mod request;
-#[doc(hidden)]
 pub mod sites;
-#[doc(hidden)]
 pub mod stack;
 mod stalls;
 pub mod state;
 pub mod template;
-#[doc(hidden)]
 pub mod updates;
 pub mod upgrade;
-#[doc(hidden)]
 pub mod uplink;
 pub mod view;
 mod volumes;
 pub mod wal;
 pub mod wire;
 pub mod worker;
-#[doc(hidden)]
-pub use deprecated::root::*;

@@ -4,8 +4,6 @@
 //! Request validation checks templates, and the task's node expands them. [`crate::format::golang`]
 //! implements the language. This module supplies the data and functions.
 
-#[doc(hidden)]
-pub use crate::deprecated::template::*;
 use crate::format::golang::{Context, Missing, Template, check_arity};
 use crate::format::json::Value;
 use crate::model::*;

@@ -64,7 +64,6 @@ impl Error {
 
     /// Returns true if the disk was full. An `Error` keeps no errno, so this looks
     /// for the text that `format_io_error` gives to `ENOSPC`.
-    #[doc(hidden)]
     pub fn is_disk_full(&self) -> bool {
         self.kind == Kind::Internal
             && self

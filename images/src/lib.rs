@@ -39,7 +39,6 @@ mod chunked;
 mod chunker;
 mod compression;
 mod decoder_memory;
-mod deprecated;
 mod error;
 mod file_kind;
 mod limits;
@@ -64,9 +63,6 @@ pub use chunked::{
     listed_bytes, named_in, unpacked,
 };
 pub use compression::decompress;
-#[doc(hidden)]
-#[cfg(target_os = "linux")]
-pub use deprecated::root::*;
 pub use error::{Error, Kind, Result};
 pub use oci::config::{ContainerDefaults, Empty, Healthcheck, HistoryStep, ImageConfig, RootFs};
 pub use oci::digest::{Digest, sha256_bytes};
@@ -74,11 +70,6 @@ pub use oci::manifest::Descriptor;
 pub use oci::platform::Platform;
 pub use oci::reference::{DEFAULT_DOMAIN, DEFAULT_TAG, Reference};
 pub use oci_layout::OciLayout;
-#[doc(hidden)]
-pub use skep_http::{HttpStream, http_stream};
-pub use skep_text_file::read_text;
-#[cfg(target_os = "linux")]
-pub use skep_tree::Writeback;
 #[cfg(target_os = "linux")]
 pub use store::{
     Blob, Damage, DiskUsage, Distribution, Hold, Image, ImageSummary, ImageUse, ImportOptions,

@@ -227,7 +227,7 @@ fn check_layers(dir: &str, table: &[Row]) {
     for file in source::rust_files(&[dir]) {
         let relative = &file.path[dir.len()..];
         let module = top_module(relative);
-        if module == "lib" || module == "deprecated" {
+        if module == "lib" {
             continue;
         }
         let Some(row) = table.iter().find(|row| row.0 == module) else {

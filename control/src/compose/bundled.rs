@@ -14,14 +14,12 @@ pub(super) const GUARD_KEY: &str = "needs-a-skep-newer-than-0.2.0";
 
 /// How a bundle asks to be deployed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct BundleSettings {
     /// Without it, the bundle's file names the stack.
     pub stack: Option<String>,
     pub prune: bool,
     pub rollback_on_failure: bool,
     /// The number in the name of the file that it was written to.
-    #[doc(hidden)]
     pub release: ReleaseNumber,
 }
 

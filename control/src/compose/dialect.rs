@@ -13,7 +13,6 @@ use std::collections::BTreeSet;
 pub(super) const SWITCH_KEY: &str = "x-skep-compose";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Dialect {
     /// The meaning of `docker stack`.
     #[default]
@@ -24,13 +23,11 @@ pub enum Dialect {
 
 /// What files say of themselves. Reading them depends on it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Header {
     pub dialect: Option<Dialect>,
     /// The project's name.
     pub name: Option<String>,
     /// The variables that a bundle leaves to each site.
-    #[doc(hidden)]
     pub site_variables: BTreeSet<String>,
 }
 

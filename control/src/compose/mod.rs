@@ -65,28 +65,21 @@ mod value;
 mod variable_uses;
 pub mod yaml;
 
-#[doc(hidden)]
-pub use crate::deprecated::compose::*;
-#[doc(hidden)]
 pub use builds::{APPLIED_BUILD_KEYS, BuildRequest};
 pub use bundled::BundleSettings;
-#[doc(hidden)]
 pub use client_keys::{CLIENT_KEYS, ClientKeys, WatchRule};
 pub use dialect::{Dialect, Header};
 pub use docker_keys::Ineffective;
 pub use encoding::{check_variable, decode};
 pub use error::{ComposeError, Position};
-#[doc(hidden)]
 pub use extensions::RESTART_WITH_KEY;
 pub use include::{Fetch, with_included};
 pub use model::*;
 pub use mounts::{Bind, Cluster, ImageOptions, Mount, Mounts, Tmpfs, VolumeOptions};
 pub use ports::{HostIp, Port, Ports};
 pub use references::{Mode, Reference, References};
-#[doc(hidden)]
 pub use sealing::{SealedStack, seal_values, shows_value};
 pub use security::SecurityOption;
-#[doc(hidden)]
 pub use site_variables::{fill_site_values, is_open, open_variables};
 pub use specs::{IMAGE_LABEL, NAMESPACE_LABEL, NewFile, Specs};
 pub use value::{
@@ -94,7 +87,6 @@ pub use value::{
     Environment, External, HealthTest, Hosts, Pairs, Ratio, Scalar, Size, StringList, Ulimit,
     Variable,
 };
-#[doc(hidden)]
 pub use variable_uses::{UsePlace, VariableState, VariableUse, VariableUses};
 pub use yaml::read::FILE_BYTES_MAX;
 
@@ -147,7 +139,6 @@ impl Surroundings {
     }
 
     /// As [`Self::read_dot_env`], for several files. A later one overrides an earlier one.
-    #[doc(hidden)]
     pub fn read_env_files(&mut self, files: &[File]) -> Result<Vec<String>, ComposeError> {
         let given = self.environment.clone();
         let mut warnings = Vec::new();
@@ -231,7 +222,6 @@ pub struct Draft {
 }
 
 /// Begins the warning that names the services of inactive profiles.
-#[doc(hidden)]
 pub const INACTIVE_WARNING: &str = "left out, for none of their profiles is active";
 
 /// A stack, merged from all its files.
@@ -272,7 +262,6 @@ pub fn read_as(
 
 /// Like [`read_as`]. With `keeps_variables`, a value that has a variable is not parsed, so the stack can
 /// only be printed.
-#[doc(hidden)]
 pub fn read_with(
     files: &[File],
     context: Surroundings,
@@ -500,7 +489,6 @@ fn parse(
 }
 
 /// Prints a JSON object as YAML, in the style of Compose.
-#[doc(hidden)]
 pub fn json_to_yaml(document: &crate::format::json::Value) -> String {
     yaml::print::print_document::<true>(&Value::from_json(document))
 }
@@ -522,7 +510,6 @@ fn section<'a>(root: &'a mut [Entry], name: &str) -> &'a mut [Entry] {
 
 impl Draft {
     /// Returns the profiles of each service that has any, whether or not one is active.
-    #[doc(hidden)]
     pub fn profiles(&self) -> &BTreeMap<String, Vec<String>> {
         &self.profiles
     }
@@ -662,19 +649,16 @@ impl Draft {
 
 impl Loaded {
     /// Returns how to build the image of each service that has `build`, by the service's key.
-    #[doc(hidden)]
     pub fn builds(&self) -> &BTreeMap<String, BuildRequest> {
         &self.builds
     }
 
     /// Returns the keys that only `skep compose` applies, by the service's key.
-    #[doc(hidden)]
     pub fn client_keys(&self) -> &BTreeMap<String, ClientKeys> {
         &self.client_keys
     }
 
     /// Returns the variables that its files have read.
-    #[doc(hidden)]
     pub fn variable_uses(&self) -> &VariableUses {
         &self.uses
     }
@@ -727,7 +711,6 @@ impl Stack {
     }
 
     /// Returns what [`Self::to_yaml`] prints for a Compose project, as JSON.
-    #[doc(hidden)]
     pub fn to_json(&self) -> crate::format::json::Value {
         self.print_lossless().to_json()
     }

@@ -18,7 +18,6 @@ const PACK_KEY: &str = "x-skep-pack";
 
 impl Volume {
     /// Returns the directory of a volume whose options make it a bind mount.
-    #[doc(hidden)]
     pub fn bound_directory(&self) -> Option<&str> {
         let options = &self.driver_opts.0;
         let mut flags = options.get("o")?.split(',');
@@ -62,7 +61,6 @@ impl Mount {
     }
 
     /// Leaves the source's content behind, unless the stack file says otherwise.
-    #[doc(hidden)]
     pub fn leave_content(&mut self) {
         if self.extensions.get(PACK_KEY).is_none() {
             self.extensions.set(PACK_KEY, Value::Bool(false));

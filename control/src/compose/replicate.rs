@@ -24,7 +24,6 @@ impl Stack {
     }
 
     /// Returns the value of the services' label, if the stack asks for replication.
-    #[doc(hidden)]
     pub fn replicate_label(&self) -> Result<Option<String>, ComposeError> {
         let Some(node) = self.extensions.get(REPLICATE_KEY) else {
             return Ok(None);

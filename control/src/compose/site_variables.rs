@@ -57,7 +57,6 @@ const MOVED_KEYS: &[&str] = &[
 
 impl Surroundings {
     /// Gives each of these variables its placeholder as its value.
-    #[doc(hidden)]
     pub fn leave_open(&mut self, names: &BTreeSet<String>) {
         let placeholder = |name: &String| (name.clone(), format!("{START}{name}{END}"));
         self.environment.extend(names.iter().map(placeholder));

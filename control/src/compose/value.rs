@@ -41,7 +41,6 @@ pub struct Variable {
 
 impl Variable {
     /// Returns its value, which may come from `.env`.
-    #[doc(hidden)]
     pub fn value(&self) -> Option<&str> {
         self.value.as_deref()
     }

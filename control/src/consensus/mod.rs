@@ -56,8 +56,6 @@ mod storage;
 mod tick;
 mod timeouts;
 
-#[doc(hidden)]
-pub use crate::deprecated::consensus::*;
 pub use record::{
     CommittedEntry, ConfirmedRead, Members, MembershipChange, Progress, Ready, Record,
 };

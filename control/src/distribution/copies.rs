@@ -37,7 +37,6 @@ const CONFIRMATION_MS: u64 = 900_000;
 
 /// Tells a node to confirm that it has an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Order {
     pub node: NodeId,
     pub reference: String,
@@ -52,7 +51,6 @@ pub struct Order {
 
 /// The result of an [`Order`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Outcome {
     Held,
     /// The node lacks the image, and was not told to fetch it.
@@ -64,7 +62,6 @@ pub enum Outcome {
 
 /// Why a node wants to remove an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Removal {
     /// A prune or garbage collection. It takes only surplus copies.
     Unused,
@@ -76,7 +73,6 @@ pub enum Removal {
 
 /// The copies of one image for one architecture.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Status<'a> {
     pub image: &'a NeededImage,
     pub architecture: &'a str,

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// An image that the swarm needs.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct NeededImage {
     /// As a service's spec spells it.
     pub reference: String,

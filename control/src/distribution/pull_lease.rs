@@ -6,8 +6,6 @@
 //! Invariant: no node waits for a puller that has failed, stopped reporting or is too slow. A node
 //! gets the pull lease only once, whatever it reports.
 
-#[doc(hidden)]
-pub use crate::deprecated::distribution_pull_lease::*;
 use crate::model::{Millis, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

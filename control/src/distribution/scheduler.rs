@@ -13,8 +13,6 @@
 //! Invariant: a part is downloaded from one source at a time, and a source that sent corrupt
 //! data is never used again.
 
-#[doc(hidden)]
-pub use crate::deprecated::distribution_scheduler::*;
 use crate::model::*;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

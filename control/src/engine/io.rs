@@ -7,7 +7,6 @@ use crate::catalog::reload::RenderStatus;
 
 /// Any input of the engine.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub enum AnyInput {
     Released(Input),
     /// A client's request. Its reply carries the same ticket.
@@ -37,25 +36,18 @@ pub enum AnyInput {
     /// A task is to be replaced on its node, for this reason. That is no failure.
     Restart(TaskId, String),
     /// What `Copies` has no field for. Sent before it.
-    #[doc(hidden)]
     Notes(crate::model::replication::StorageNotes),
     /// What this agent has seen of its services' data, without the disks. Sent on every change.
-    #[doc(hidden)]
     Data(crate::model::data_report::DataReport),
     /// The failed disks with such data, by their mount points. Sent on every change.
-    #[doc(hidden)]
     FailedDisks(std::collections::BTreeMap<String, crate::model::data_report::DiskFault>),
     /// The faults among this agent's warnings. Sent on every change.
-    #[doc(hidden)]
     Agent(health::AgentFaults),
     /// The node has set files of a task's volumes aside. The sentence says how to get them back.
-    #[doc(hidden)]
     SetAside(TaskId, String),
     /// A user stops the container of this task of a Compose project.
-    #[doc(hidden)]
     StopContainer(TaskId),
     /// A user starts it again.
-    #[doc(hidden)]
     StartContainer(TaskId),
 }
 
@@ -68,7 +60,6 @@ impl From<Input> for AnyInput {
 /// Any work for the caller. [`Effects`] describes the fields and the order in which to perform
 /// them.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct AnyEffects {
     pub routes: Option<Routes>,
     pub steps: Vec<Step>,

@@ -26,8 +26,6 @@ mod task_steps;
 mod unresolved;
 mod worker_access;
 
-#[doc(hidden)]
-pub use crate::deprecated::engine::*;
 pub use crate::discovery::Routes;
 pub use crate::error::WAS_REMOVED;
 pub use crate::gossip::{Condition, Images, Keys, Load};

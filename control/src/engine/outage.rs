@@ -78,7 +78,6 @@ impl BootGrace {
 
 impl Engine {
     /// Returns the factor by which an overload has slowed gossip.
-    #[doc(hidden)]
     pub fn slowdown(&self) -> u64 {
         self.gossip.as_ref().map_or(1, |it| it.slowdown())
     }

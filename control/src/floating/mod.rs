@@ -97,7 +97,6 @@ pub struct Sighting {
 
 /// What the agent tells the election.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub enum LanInput {
     /// The plan that the previous agent stored. It applies until a leader sends one.
     Stored(Plan),

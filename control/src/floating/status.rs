@@ -8,7 +8,6 @@ use std::net::IpAddr;
 
 /// The state of a floating address or an mDNS name, as one node knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Status {
     pub target: Target,
     /// The names of the services that ask for it.

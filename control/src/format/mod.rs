@@ -2,12 +2,10 @@
 
 pub mod golang;
 pub mod json;
-#[doc(hidden)]
 pub mod secrecy;
 pub mod units;
 
 /// Quotes text for a POSIX shell, unless it needs no quotes.
-#[doc(hidden)]
 pub fn shell_word(text: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/.:_-".contains(&byte);
     if text.bytes().all(is_plain) {

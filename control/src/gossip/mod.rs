@@ -30,8 +30,6 @@ mod suspicion;
 mod swim;
 mod swim_codec;
 
-#[doc(hidden)]
-pub use crate::deprecated::gossip::*;
 pub use duplicate_id::DuplicateNode;
 pub use nat::NatMapping;
 pub(crate) use pace::MEMBERS_MIN as OVERLOAD_MEMBERS_MIN;

@@ -52,7 +52,6 @@ impl Message {
     }
 
     /// Returns news of the sites that `name` stands for. `seconds` is the Unix time.
-    #[doc(hidden)]
     pub fn of_sites(name: &str, conditions: &[Condition], is_firing: bool, seconds: i64) -> Self {
         let wall = WallTime(seconds.saturating_mul(crate::model::SECOND));
         let alert = |condition: &Condition| Alert {

@@ -9,13 +9,10 @@
 //!
 //! Durations are in nanoseconds and sizes in bytes, as in the API.
 
-#[doc(hidden)]
 pub mod data_report;
-#[doc(hidden)]
 pub mod identity;
 mod monitoring;
 mod mounts;
-#[doc(hidden)]
 pub mod replication;
 mod services;
 mod short_list;
@@ -23,8 +20,6 @@ mod swarm;
 mod tasks;
 mod values;
 
-#[doc(hidden)]
-pub use crate::deprecated::model::*;
 pub use monitoring::*;
 pub use mounts::*;
 pub use services::*;

@@ -27,7 +27,6 @@ mod slots;
 mod steps;
 mod volume_records;
 
-pub use crate::deprecated::plan::*;
 pub use crate::state::spec_diff::RevisionComparer;
 pub(crate) use kept::KeptServices;
 pub use node_availability::{LivenessTracker, NodeLiveness};

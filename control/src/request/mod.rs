@@ -37,8 +37,6 @@ mod swarm;
 mod upgrade;
 mod validate;
 
-#[doc(hidden)]
-pub use crate::deprecated::request::*;
 pub use attach::AttachRequest;
 pub use ipam::{check_ipam, check_reserved};
 pub use join::{JoinAccepted, NodeJoin};
@@ -46,14 +44,11 @@ pub use join_limits::{JOIN_RESTART_LABEL, JoinAllowance, JoinLabels};
 pub(crate) use join_limits::{LeaderTime, age_tokens, join_allowance};
 pub use network::check_mtu;
 pub(crate) use network::check_network;
-#[doc(hidden)]
 pub use os::{OsRequest, check_os_release};
 pub use reboot::RebootStep;
 pub use restore::SwarmRestore;
 pub(crate) use restore::demote_other_managers;
-#[doc(hidden)]
 pub use restored_settings::saved_settings;
-#[doc(hidden)]
 pub use restored_volumes::VolumeRestore;
 pub(crate) use routes::with_route_warnings;
 pub(crate) use secret::{check as check_file, superseded, unused_versions};
@@ -64,7 +59,6 @@ pub(crate) use swarm::{
     new_cluster,
 };
 pub use upgrade::UpgradeRequest;
-#[doc(hidden)]
 pub use upgrade::check_upgrade;
 pub(crate) use validate::check_service;
 
@@ -161,7 +155,6 @@ pub enum Request {
 /// Anything that a client can ask of the engine. New kinds are added here: programs may match on
 /// all variants of [`Request`], so that enum cannot grow.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub enum Operation {
     Request(Request),
     /// Revives a swarm from a backup, on a node that is in no swarm.
@@ -173,7 +166,6 @@ pub enum Operation {
     /// Asks for a manager's reboot, or withdraws it.
     Reboot(NodeId, RebootStep),
     /// Stores the files from which a project was deployed.
-    #[doc(hidden)]
     KeepProjectFiles {
         stack: String,
         files: Box<crate::model::project_files::ProjectFiles>,
@@ -189,22 +181,16 @@ pub enum Operation {
     /// Creates or revokes a client's key.
     Access(access_key::AccessRequest),
     /// Returns replicated volumes to restore points. The reply has the order's ID.
-    #[doc(hidden)]
     RestorePoints(replication::RestoreRequest),
     /// Hands a restore of a backup to the leader, or takes it a step further.
-    #[doc(hidden)]
     DataRestore(Box<data_restore::RestoreOrder>),
     /// Records that a client has written a backup, where that went and what it has.
-    #[doc(hidden)]
     LogBackup(Box<crate::model::backup::CompleteBackup>),
     /// Changes the nightly backup, or records how a night has ended.
-    #[doc(hidden)]
     Nightly(Box<crate::model::nightly::NightlyRequest>),
     /// Makes the swarm a site, or records its order or its progress.
-    #[doc(hidden)]
     Site(Box<crate::model::site::SiteRequest>),
     /// Changes the update of the boards' own systems.
-    #[doc(hidden)]
     Os(Box<OsRequest>),
 }
 
@@ -258,7 +244,6 @@ pub enum RequestReply {
 /// The response to any accepted [`Operation`]. New kinds are added here: programs may match on all
 /// variants of [`RequestReply`], so that enum cannot grow.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum AnyReply {
     Released(RequestReply),
     /// The ID of the object that the operation stored in a record.
@@ -266,7 +251,6 @@ pub enum AnyReply {
     Stack(Box<stack::StackReport>),
     Volume(replication::VolumeReply),
     /// The ID of an order to restore volumes, and what the stack's rollback has changed.
-    #[doc(hidden)]
     Restoring(u64, Box<stack::StackReport>),
 }
 

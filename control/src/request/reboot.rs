@@ -11,7 +11,6 @@ use crate::state::records::{REBOOTS, Record, RecordKind};
 
 /// What a manager tells the leader about its own reboot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum RebootStep {
     /// It reboots only if the leader agrees.
     Ask,

@@ -47,25 +47,18 @@ mod update_data;
 mod watch;
 mod whole_project;
 
-#[doc(hidden)]
 pub use addresses::unapplied_warning;
-#[doc(hidden)]
 pub use changes::{secret_details, service_details, variable_details};
 pub(crate) use data_restore::evaluate as evaluate_restore;
-#[doc(hidden)]
 pub use difference::Detail;
-#[doc(hidden)]
 pub use history::{is_changed_by_hand, is_stopped_by_hand};
-#[doc(hidden)]
 pub use moved_data::{data_targets, has_data};
 pub use offline::{check, escape_templates};
 pub(crate) use progress::Evidence;
 pub use progress::progress;
 pub(crate) use progress::unhealthy_services;
 pub use rehearsal::Rehearsal;
-#[doc(hidden)]
 pub use revision_changes::revision_changes;
-#[doc(hidden)]
 pub use rollback::rollback_step;
 pub(crate) use supervisor::Supervisor;
 pub(crate) use update::update_with_point;

@@ -5,7 +5,6 @@ use crate::model::backup::SavedVolume;
 use crate::model::constraint::Eligibility;
 
 /// A stack, or all services outside any stack, with the objects that they need.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default)]
 pub struct Application {
     /// Empty for the services outside any stack.
@@ -21,7 +20,6 @@ pub struct Application {
 
 impl Backup {
     /// Returns the applications, by the names of their stacks.
-    #[doc(hidden)]
     pub fn applications(&self) -> BTreeMap<String, Application> {
         let state = self.state();
         let mut all: BTreeMap<String, Application> = BTreeMap::new();
@@ -124,19 +122,16 @@ impl Application {
 }
 
 /// Returns true if the service's tasks mount this volume or path, or a part of it.
-#[doc(hidden)]
 pub fn uses_saved(spec: &ServiceSpec, saved: &SavedVolume) -> bool {
     is_kept_volume_of(&spec.name, &saved.name) || mounts_of_saved(spec, saved).next().is_some()
 }
 
 /// Returns true if the service's tasks may write to this volume or path.
-#[doc(hidden)]
 pub fn writes_saved(spec: &ServiceSpec, saved: &SavedVolume) -> bool {
     is_kept_volume_of(&spec.name, &saved.name) || mounts_of_saved(spec, saved).any(holds_data)
 }
 
 /// Returns the service's mounts of this volume or path, or of a part of it.
-#[doc(hidden)]
 pub fn mounts_of_saved<'a>(
     spec: &'a ServiceSpec,
     saved: &'a SavedVolume,
@@ -146,7 +141,6 @@ pub fn mounts_of_saved<'a>(
 }
 
 /// A path of a node that a service binds read-only.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadOnlySource {
     pub path: String,
@@ -156,7 +150,6 @@ pub struct ReadOnlySource {
 }
 
 /// Returns what the service binds read-only, except the paths that the operating system provides.
-#[doc(hidden)]
 pub fn read_only_sources(spec: &ServiceSpec) -> Vec<ReadOnlySource> {
     let excluded = spec.labels.get(NO_BACKUP_LABEL).map_or("", String::as_str);
     let mounts = spec.task_template.container_spec.mounts.iter();
@@ -176,7 +169,6 @@ pub fn read_only_sources(spec: &ServiceSpec) -> Vec<ReadOnlySource> {
 }
 
 /// Returns true if the node meets the service's placement constraints.
-#[doc(hidden)]
 pub fn may_run_on(spec: &ServiceSpec, node: &Node) -> bool {
     Eligibility::from_placement(spec.task_template.placement.as_ref()).are_constraints_met_by(node)
 }
@@ -202,7 +194,6 @@ fn is_mounted(mount: &Mount, saved: &SavedVolume) -> bool {
 
 /// Lets a restored service leave the data that the swarm has for it at another place. The owner
 /// wants the backup's, and the leader would refuse the change or undo it.
-#[doc(hidden)]
 pub fn leave_later_data(restored: &mut ServiceSpec, is_moved: impl Fn(&Mount) -> bool) {
     let mounts = restored.task_template.container_spec.mounts.iter();
     let moved = mounts.filter(|mount| is_moved(mount));

@@ -91,7 +91,6 @@ impl Backup {
 
 impl State {
     /// Returns the files of each project's current revision, or else those that it has got last.
-    #[doc(hidden)]
     pub fn project_files(&self) -> impl Iterator<Item = (&str, project_files::ProjectFiles)> {
         let records = self.records::<project_files::ProjectFiles>();
         records.map(|(name, mut latest)| {

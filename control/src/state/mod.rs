@@ -10,7 +10,6 @@ mod applications;
 mod backup;
 mod change;
 pub(crate) mod dependencies;
-#[doc(hidden)]
 pub(crate) mod fencing;
 pub(crate) mod kept_access;
 pub(crate) mod key_holders;
@@ -25,9 +24,6 @@ mod stacks;
 mod totals;
 mod version;
 
-#[doc(hidden)]
-pub use crate::deprecated::state::*;
-#[doc(hidden)]
 pub use applications::{
     Application, ReadOnlySource, leave_later_data, may_run_on, mounts_of_saved, read_only_sources,
     uses_saved, writes_saved,

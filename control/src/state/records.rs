@@ -15,7 +15,6 @@ use serde::de::DeserializeOwned;
 
 /// A kind of record, and which subsystems its changes reach.
 #[derive(Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RecordKind {
     /// Stored with each record, so it never changes. It has no dot.
     pub name: &'static str,

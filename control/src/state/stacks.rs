@@ -53,7 +53,6 @@ impl State {
         })
     }
 
-    #[doc(hidden)]
     pub fn ways_back<'a>(&self, stack: &'a str) -> replication::WaysBack<'a> {
         let mut services = self.stack_services(stack);
         let is_project = services.any(|service| is_compose(&service.spec.labels));

@@ -7,7 +7,6 @@ mod rollout;
 mod tests;
 mod trial;
 
-#[doc(hidden)]
 pub use os::{OsRollout, trouble};
 pub use rollout::{Answer, Member, Phase, Rollout};
 pub use trial::{BEAT, BEAT_INTERVAL_MS, SITE_BEAT, Trial, Verdict};

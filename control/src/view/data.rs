@@ -12,7 +12,6 @@ use crate::volumes::known::KnownData;
 
 impl State {
     /// Returns whether a project has a service.
-    #[doc(hidden)]
     pub fn is_deployed(&self, project: &str) -> bool {
         self.services().any(|service| {
             let stack = service.spec.labels.get(STACK_LABEL);
@@ -22,7 +21,6 @@ impl State {
 
     /// Returns the paths that a project has on its boards, and that none of its services mounts now:
     /// its Compose files, and while it is down also what its services have mounted.
-    #[doc(hidden)]
     pub fn unmounted_paths_of(&self, project: &str) -> BTreeSet<String> {
         let is_deployed = self.is_deployed(project);
         let mut paths = BTreeSet::new();
@@ -41,14 +39,12 @@ impl State {
 impl View<'_> {
     /// Returns each host path in which a service has data, once for each node and service. Those
     /// of removed services are among them.
-    #[doc(hidden)]
     pub fn data_paths(&self) -> Vec<DataPlace> {
         data_paths(self.state)
     }
 
     /// Returns the volumes and paths whose data was on a node that has been removed, each with the
     /// name of its service. A path has `bound`.
-    #[doc(hidden)]
     pub fn lost_data(&self) -> Vec<(String, SavedVolume)> {
         let mut all = Vec::new();
         for (service, record) in self.state.records::<ServiceData>() {
@@ -81,7 +77,6 @@ impl View<'_> {
     }
 
     /// Names the data of deployed services that the last backup lacks. It is empty if that is unknown.
-    #[doc(hidden)]
     pub fn unsaved_data(&self) -> BTreeSet<String> {
         let state = self.state;
         let last: LastBackup = state.record("").unwrap_or_default();
@@ -123,7 +118,6 @@ impl View<'_> {
     }
 
     /// Returns the volumes that a service's label excludes from backups.
-    #[doc(hidden)]
     pub fn excluded_volumes(&self) -> BTreeSet<String> {
         let state = self.state;
         let mut excluded = BTreeSet::new();
@@ -156,7 +150,6 @@ impl View<'_> {
 
     /// Returns the latest release of each of the stack's replicated volumes. A rollback after a
     /// failure is none.
-    #[doc(hidden)]
     pub fn latest_attempts(&self, stack: &str, revision: u64) -> BTreeMap<String, ReleaseAttempt> {
         let state = self.state;
         if state
@@ -179,7 +172,6 @@ impl View<'_> {
 
     /// Returns those of the replicated `volumes` that no service has mounted since this revision of
     /// their stack.
-    #[doc(hidden)]
     pub fn dropped_volumes(&self, volumes: &BTreeSet<String>, revision: u64) -> BTreeSet<String> {
         let locations = self.volume_locations().into_iter();
         let idle =
@@ -193,13 +185,11 @@ impl View<'_> {
     }
 
     /// Returns the volumes of each stack, also of one that has been removed.
-    #[doc(hidden)]
     pub fn volumes_by_stack(&self) -> BTreeMap<String, BTreeSet<String>> {
         crate::volumes::stacks::by_stack(self.state)
     }
 
     /// Returns true if a task of the stack runs, or is meant to.
-    #[doc(hidden)]
     pub fn stack_runs(&self, stack: &str) -> bool {
         let services = self.state.stack_services(stack);
         let mut tasks = services.flat_map(|service| self.state.assignments_of(&service.id));
@@ -207,7 +197,6 @@ impl View<'_> {
     }
 
     /// Returns true if a service of the stack has data that a release may change.
-    #[doc(hidden)]
     pub fn stack_has_data(&self, stack: &str) -> bool {
         let mut services = self.state.stack_services(stack);
         services.any(|service| has_data(self.state, service))

@@ -15,7 +15,6 @@ const AUTOMATIC_ROLLBACK: &str = "automatic rollback";
 /// Which nodes record an event. A timeline shows their copies once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum Witness {
     /// Every manager, from the Raft log and with the leader's time.
     Log,
@@ -29,7 +28,6 @@ pub enum Witness {
 
 /// An event that is worth keeping across restarts.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct HistoryEvent {
     pub event: Event,
     pub witness: Witness,

@@ -154,14 +154,12 @@ impl<'a> View<'a> {
     }
 
     /// Returns what this node's agent has to do for them.
-    #[doc(hidden)]
     pub fn election(&self) -> &'a floating::Election {
         self.floating
     }
 
     /// Returns a record of a kind that the leader sends to every node. A node has none between its
     /// start and the leader's first message.
-    #[doc(hidden)]
     pub fn node_record<T: crate::state::records::Record>(&self, id: &str) -> Option<T> {
         T::from_bytes(self.node_records.get(&T::KIND.key(id))?)
     }
@@ -319,7 +317,6 @@ impl<'a> View<'a> {
         self.own_tasks.desired_state(task) == Some(TaskState::Ready)
     }
     /// Returns true if this node is to run the lasting container of this task, now or on request.
-    #[doc(hidden)]
     pub fn may_start_container(&self, task: &TaskId) -> bool {
         self.own_tasks.may_start_container(task)
     }
@@ -398,7 +395,6 @@ impl<'a> View<'a> {
             .is_some_and(|gossip| gossip.is_out_of_reach(node))
     }
     /// Returns true while an overload slows this node's gossip.
-    #[doc(hidden)]
     pub fn is_overloaded(&self) -> bool {
         self.gossip.is_some_and(|gossip| gossip.slowdown() > 1)
     }

@@ -8,14 +8,12 @@ use crate::volumes::{self, VolumeRecord};
 
 /// One node's copy of a local volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct VolumeLocation {
     pub name: String,
     pub node: NodeId,
     /// The services that last ran with this copy.
     pub services: BTreeSet<String>,
     /// A service has last run with this copy, even if that has been removed since.
-    #[doc(hidden)]
     pub was_used: bool,
     /// One for each task that runs with this copy and has left its data on another node, and for each
     /// replica that is newer.
@@ -145,7 +143,6 @@ impl View<'_> {
     }
 
     /// Returns true if some primary has yet to compare itself with a replica, as just after a boot.
-    #[doc(hidden)]
     pub fn has_unchecked_primary(&self) -> bool {
         let mut records = self.state.records::<ReplicatedVolume>();
         records.any(|(name, record)| {
@@ -174,7 +171,6 @@ impl View<'_> {
     }
 
     /// Returns the damaged files that a primary has noted of its own copy. Only the leader knows them.
-    #[doc(hidden)]
     pub fn damaged_files(&self, node: &NodeId, volume: &str) -> Vec<String> {
         let storage = self.storage.and_then(|storage| storage.get(node));
         let notes = storage.and_then(|storage| storage.notes.as_ref()?.volumes.get(volume));
@@ -189,13 +185,11 @@ impl View<'_> {
     }
 
     /// Returns the swarm's replicated volumes by name, on any node.
-    #[doc(hidden)]
     pub fn replicated_volumes(&self) -> BTreeMap<String, ReplicatedVolume> {
         self.node_records_of()
     }
 
     /// Returns the records of one kind that the leader has sent, by their IDs.
-    #[doc(hidden)]
     pub fn node_records_of<T: crate::state::records::Record>(&self) -> BTreeMap<String, T> {
         let records = self.node_records.iter();
         let own = records.filter_map(|(key, bytes)| Some((T::KIND.id(key)?, bytes)));
@@ -204,7 +198,6 @@ impl View<'_> {
     }
 
     /// Returns the nodes that have restore points of a volume. Only the leader knows them.
-    #[doc(hidden)]
     pub fn point_holders(&self, volume: &str) -> Vec<NodeId> {
         let holders = self.storage.into_iter().flatten().filter(|(_, storage)| {
             let notes = storage
@@ -218,7 +211,6 @@ impl View<'_> {
 
     /// Returns the number of restore points that each node has of each volume. Only the leader knows
     /// them.
-    #[doc(hidden)]
     pub fn point_counts(&self) -> Vec<(&NodeId, &String, usize)> {
         let all = self
             .storage
@@ -232,7 +224,6 @@ impl View<'_> {
     }
 
     /// Returns the replicated volumes that the tasks of a stack's revision would mount.
-    #[doc(hidden)]
     pub fn stack_volumes(&self, stack: &str, revision: u64) -> BTreeSet<String> {
         let state = self.state;
         let specs = state

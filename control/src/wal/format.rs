@@ -13,8 +13,6 @@
 //! can tear only the last frame. Any other invalid data is corruption, which is reported and
 //! never skipped.
 
-#[doc(hidden)]
-pub use crate::deprecated::wal_format::*;
 use std::fmt;
 
 /// The file grows by this many zero bytes at a time, so that a write changes no metadata. A commit

@@ -14,7 +14,6 @@ pub type NodeRecords = Arc<BTreeMap<FileId, Vec<u8>>>;
 /// nodes skip, and then its fields. New fields of a released message follow that message, where
 /// older nodes ignore them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum AnyMessage {
     Released(Message),
     /// Leader → node: a [`Message::Bulletin`], followed by the records at the same log index.
@@ -130,7 +129,6 @@ impl Serialize for AnyMessage {
 /// in the same order. Add variants at the end: an older node refuses such a stream and keeps the
 /// connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum AnyStream {
     Messages(Channel),
     Api,
@@ -142,7 +140,6 @@ pub enum AnyStream {
     /// One round of replicated volumes, from their primary to a replica.
     Round,
     /// One request of a volume's primary about its restore points.
-    #[doc(hidden)]
     Point,
 }
 

@@ -14,8 +14,6 @@
 mod any;
 pub mod overlay_frames;
 
-#[doc(hidden)]
-pub use crate::deprecated::wire::*;
 use crate::model::*;
 pub use any::{AnyMessage, AnyStream, NodeRecords};
 use base64::Engine as _;

@@ -12,8 +12,6 @@
 //! make the reader buffer at most [`PARTIAL_FRAMES_MAX`] frames. This module neither inspects
 //! frames nor authorizes senders.
 
-#[doc(hidden)]
-pub use crate::deprecated::wire_overlay_frames::*;
 use std::borrow::Cow;
 use std::collections::VecDeque;
 

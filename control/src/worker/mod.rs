@@ -20,8 +20,6 @@ mod start_timeout;
 mod stored_files;
 mod usage;
 
-#[doc(hidden)]
-pub use crate::deprecated::worker::*;
 pub use record::NodeRecord;
 pub use standalone_restart::{LocalExit, RestartDecision, decide_restart};
 

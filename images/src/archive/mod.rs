@@ -51,7 +51,6 @@ impl Store {
     }
 
     /// Returns the entries of `index.json` and the blobs that [`Store::save_as_stored`] would write.
-    #[doc(hidden)]
     pub fn outline_as_stored(
         &self,
         name: &str,

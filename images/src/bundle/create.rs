@@ -66,7 +66,6 @@ pub fn create(
 
 /// Like [`create`]. With a `recipient`, the bundle is for its platforms, and holds only what it
 /// lacks.
-#[doc(hidden)]
 pub fn create_for(
     recipient: Option<&dyn Recipient>,
     options: &BundleOptions<'_>,
@@ -97,7 +96,6 @@ pub fn create_for(
 
 /// Writes the whole bundle at `path` as a delta against `base`, without a signature. Its images keep
 /// their digests. `spool` is as in [`BundleOptions`].
-#[doc(hidden)]
 pub fn create_delta(
     path: &Path,
     base: &Bundle,

@@ -238,7 +238,6 @@ impl Bundle {
     }
 
     /// Returns true if the bundle holds any layer as a delta.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_deltas(&self) -> bool {
         let mut layers = self.entries.iter().filter_map(|entry| entry.layer);
@@ -296,7 +295,6 @@ impl Bundle {
     }
 
     /// Returns a full layer as the bundle stores it.
-    #[doc(hidden)]
     #[must_use]
     pub fn open_layer(&self, digest: &Digest) -> Option<impl Read + Send + use<>> {
         let mut layers = self.full_layers();
@@ -304,7 +302,6 @@ impl Bundle {
     }
 
     /// Passes the uncompressed content of each full layer to `visit`.
-    #[doc(hidden)]
     pub fn read_layers(
         &self,
         visit: &mut dyn FnMut(Digest, &mut dyn io::Read) -> io::Result<()>,

@@ -33,19 +33,13 @@ mod sign;
 mod source;
 mod variant;
 
-#[doc(hidden)]
-pub use crate::deprecated::bundle::*;
 pub use create::{BundleOptions, create};
-#[doc(hidden)]
 pub use create::{create_delta, create_for};
 pub use file::{Bundle, BundleImage};
-#[doc(hidden)]
 pub use head::BundleHead;
 #[cfg(target_os = "linux")]
 pub use import::{FetchLayer, Received, Step};
 pub use project::{PROJECT_CONTENT, ProjectImages};
-#[doc(hidden)]
-#[doc(hidden)]
 pub use recipient::variants_for;
 pub use recipient::{ImageVariant, Recipient, variants};
 pub(crate) use sign::Signature;

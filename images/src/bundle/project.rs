@@ -30,7 +30,6 @@ const PLATFORMS: [&str; 5] = [
 
 /// Such images, in memory. It must be the first source of a bundle.
 #[derive(Default)]
-#[non_exhaustive]
 pub struct ProjectImages {
     targets: BTreeMap<Digest, Descriptor>,
     blobs: BTreeMap<Digest, Vec<u8>>,

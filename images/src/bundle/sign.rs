@@ -39,7 +39,6 @@ impl PublicKey {
     }
 
     /// Verifies `bytes` against the text of a `.minisig` file.
-    #[doc(hidden)]
     pub fn verify(&self, bytes: &[u8], signature: &str) -> Result<()> {
         signature.parse::<Signature>()?.verify(bytes, &[*self])
     }
@@ -74,7 +73,6 @@ impl FromStr for PublicKey {
 
 impl SecretKey {
     /// Returns a new key, and its file without a password.
-    #[doc(hidden)]
     pub fn generate() -> Result<(Self, String)> {
         let failed = || Error::internal("failed to get random bytes for a new key");
         let mut id = [0; 8];

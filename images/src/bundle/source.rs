@@ -36,7 +36,6 @@ pub trait Source {
         Ok(true)
     }
     /// Returns true if each manifest that is read counts against a rate limit.
-    #[doc(hidden)]
     fn counts_pulls(&self) -> bool {
         false
     }

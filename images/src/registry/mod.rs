@@ -22,21 +22,11 @@ mod push;
 mod repository;
 mod source;
 
-#[doc(hidden)]
-pub use crate::deprecated::Webhook;
-pub use crate::deprecated::post_json;
-#[doc(hidden)]
-pub use crate::deprecated::registry::*;
 pub use auth::Login;
 #[cfg(target_os = "linux")]
 pub use pull::{Progress, Pulled, Step, Transfer};
 #[cfg(target_os = "linux")]
 pub use push::Pushed;
-pub use skep_http::{
-    CipherPreference, Proxies, Resolver, insecure_verifier, is_in_hosts_file, set_resolver,
-    system_ca_bundle,
-};
-#[doc(hidden)]
 pub use source::PullEvent;
 pub use source::Remote;
 
@@ -46,7 +36,7 @@ use cache::ManifestCache;
 use client::Client;
 use hyper::Uri;
 use repository::Session;
-use skep_http::{CERTS_DIR, ContactState, TlsConfigs, url};
+use skep_http::{CERTS_DIR, ContactState, Proxies, TlsConfigs, url};
 use std::{net::IpAddr, path::PathBuf, rc::Rc, time::Duration};
 
 /// The host behind `docker.io`.
@@ -62,7 +52,6 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A failed request, with what a caller needs to choose a fallback.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RegistryFailure {
     pub error: Error,
     /// No registry responded: the DNS lookup or the connection failed, or the request timed out.
@@ -188,7 +177,6 @@ impl Registries {
     }
 
     /// Returns the digest of an image in its registry. Docker Hub counts no pull for that.
-    #[doc(hidden)]
     pub fn digest_of(
         &self,
         name: &Reference,

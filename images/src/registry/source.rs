@@ -19,7 +19,6 @@ use std::{
 const THROTTLED_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// What a user should see of a pull.
-#[doc(hidden)]
 pub enum PullEvent<'a> {
     Downloading {
         layer: Digest,
@@ -74,14 +73,12 @@ impl<'a> Remote<'a> {
     }
 
     /// Downloads into `dir`, where a later pull finds what is complete, and resumes what is not.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_cache(self, dir: PathBuf, bytes_max: u64) -> Self {
         self.cache.replace(Some(BlobCache::new(dir, bytes_max)));
         self
     }
 
-    #[doc(hidden)]
     #[must_use]
     pub fn reporting_to(mut self, reporter: Reporter<'a>) -> Self {
         self.reporter = Some(RefCell::new(reporter));

@@ -21,7 +21,6 @@ const PENDING_MAX: usize = 256;
 
 /// An image that needs repair.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Damage {
     /// The damaged or missing files and directories.
     pub paths: BTreeSet<PathBuf>,

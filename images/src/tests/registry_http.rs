@@ -2,7 +2,8 @@
 //! redirects, proxies, paging and certificates.
 
 use super::builders::{LayoutBuilder, hello_layer, small_limits, uncompressed_layers};
-use crate::registry::{Login, Proxies, Pulled, Registries, RegistryFailure};
+use crate::registry::{Login, Pulled, Registries, RegistryFailure};
+use skep_http::Proxies;
 use crate::{Digest, Platform, Store};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use rustls::{

@@ -99,7 +99,6 @@ pub fn extract(
 ///
 /// # Errors
 /// Stops at the first entry that cannot be read or written.
-#[doc(hidden)]
 pub fn extract_for(
     root: BorrowedFd<'_>,
     archive: &mut dyn Read,

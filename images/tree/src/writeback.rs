@@ -37,7 +37,6 @@ static WRITERS: AtomicUsize = AtomicUsize::new(0);
 ///
 /// It keeps the latest files open, so none can be executed before [`Writeback::finish`].
 #[derive(Default)]
-#[non_exhaustive]
 pub struct Writeback {
     dirty: Vec<Arc<File>>,
     dirty_bytes: usize,

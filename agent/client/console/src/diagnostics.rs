@@ -39,7 +39,6 @@ pub(crate) fn write_line(text: &str) {
 
 /// Holds warnings back until it is dropped, so that progress does not scroll them away.
 #[must_use]
-#[non_exhaustive]
 pub struct HeldWarnings;
 
 impl HeldWarnings {

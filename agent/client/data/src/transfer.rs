@@ -121,7 +121,7 @@ pub fn export(client: &Client, options: &ExportOptions<'_>) -> CliResult<Exporte
         Some(draft) => receive(&mut response, &mut &*draft.file, &mut meter),
         #[cfg(target_os = "linux")]
         Some(draft) => {
-            let mut writeback = skep_images::Writeback::default();
+            let mut writeback = skep_tree::Writeback::default();
             let file = std::sync::Arc::new(draft.file.try_clone()?);
             receive(&mut response, &mut writeback.writer(&file), &mut meter)
         }

@@ -15,8 +15,6 @@ mod parse;
 mod tree;
 
 use super::json::Value;
-#[doc(hidden)]
-pub use crate::deprecated::format_golang::*;
 use std::fmt;
 use tree::Tree;
 

@@ -6,7 +6,6 @@ use crate::model::*;
 /// The URLs are secrets: no route returns them. An empty one is not set.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-#[non_exhaustive]
 pub struct AlertSettings {
     pub webhook: String,
     pub heartbeat: String,
@@ -18,7 +17,6 @@ pub struct AlertSettings {
 }
 
 #[derive(Clone)]
-#[non_exhaustive]
 pub enum AlertRequest {
     /// `None` keeps a URL.
     Configure {

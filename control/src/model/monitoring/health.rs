@@ -5,7 +5,6 @@ use crate::model::*;
 
 /// What is wrong. Causes come before their usual effects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Kind {
     NoQuorum,
     NodeDown,
@@ -173,7 +172,6 @@ impl std::fmt::Display for Kind {
 /// Worst first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum Severity {
     Critical,
     #[default]
@@ -192,7 +190,6 @@ impl Severity {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum ObjectType {
     Node,
     Service,
@@ -222,7 +219,6 @@ impl ObjectType {
 /// One thing that is wrong with one object. It quotes no secret, argument or environment value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-#[non_exhaustive]
 pub struct Condition {
     pub kind: Kind,
     pub severity: Severity,
@@ -247,7 +243,6 @@ impl Condition {
 
 /// What is wrong with a machine. Its node gossips this unless nothing is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct MachineFaults {
     pub is_disk_low: bool,
     pub is_disk_full: bool,

@@ -26,7 +26,6 @@ const RUN_MEDIA: &str = "/run/media";
 
 /// What the leader asks of a node about one path.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PathQuery {
     pub path: String,
     /// The answer repeats it. It changes when the path comes into use again.
@@ -36,7 +35,6 @@ pub struct PathQuery {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum PathState {
     Present,
     Missing {

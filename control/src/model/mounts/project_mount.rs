@@ -11,7 +11,6 @@ pub(crate) const PROJECT_IMAGE_OPTION: &str = "image";
 pub(crate) const PROJECT_IMMUTABLE_OPTION: &str = "immutable";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ProjectMount<'a> {
     /// Relative to the project directory, and to the volume. Empty for that directory itself.
     pub path: &'a str,
@@ -45,7 +44,6 @@ impl Mount {
     }
 
     /// Gives a project mount other content, or none.
-    #[doc(hidden)]
     pub fn set_project_image(&mut self, image: Option<&str>) {
         if let Some(options) = self.project_options() {
             options.remove(PROJECT_IMAGE_OPTION);
@@ -54,7 +52,6 @@ impl Mount {
     }
 
     /// Returns true for a project mount whose path and content this client may not see.
-    #[doc(hidden)]
     pub fn is_hidden_project(&self) -> bool {
         let options = self.volume_options.as_ref();
         let driver = options.and_then(|options| options.driver_config.as_ref());

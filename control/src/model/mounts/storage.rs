@@ -8,7 +8,6 @@ pub(crate) const VOLUMES_MAX: usize = 1_024;
 
 /// Where a volume's files are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum VolumeBacking {
     /// On a disk of the node.
     Local,
@@ -30,7 +29,6 @@ impl VolumeBacking {
 
 /// What a node reports of one volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct VolumeFacts {
     pub backing: VolumeBacking,
     /// Tells the volume from an earlier one of its name. `NEVER` if its record was lost.
@@ -48,7 +46,6 @@ impl VolumeFacts {
 pub type VolumeInventory = BTreeMap<String, VolumeFacts>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct NodeStorage {
     /// Why the node cannot write to its data directory, and so cannot start a task.
     pub disk_error: Option<String>,
@@ -58,7 +55,6 @@ pub struct NodeStorage {
     /// Its copies of replicated volumes. `None` until it has read them.
     pub copies: Option<replication::CopyReports>,
     /// `None` until the node has read its restore points. In a report, it follows the other fields.
-    #[doc(hidden)]
     #[serde(skip)]
     pub notes: Option<replication::StorageNotes>,
     /// `None` until the node has looked at its data. In a report, it follows the notes.
@@ -84,7 +80,6 @@ impl NodeStorage {
 
 /// Returns the name of a *kept* volume: an anonymous one, or one that the image declares, which the
 /// tasks of a Compose project's slot get again and again.
-#[doc(hidden)]
 pub fn kept_volume_name(service: &str, slot: u64, target: &str) -> String {
     let hash = crc32c::crc32c(target.trim_end_matches('/').as_bytes());
     format!("{}{hash:08x}", kept_volume_prefix(service, slot))
@@ -99,7 +94,6 @@ pub(crate) fn is_kept_volume_of(service: &str, volume: &str) -> bool {
     })
 }
 
-#[doc(hidden)]
 pub fn kept_volume_prefix(service: &str, slot: u64) -> String {
     format!("{service}.{slot}.")
 }

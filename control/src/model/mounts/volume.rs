@@ -14,7 +14,6 @@ pub fn is_sticky(labels: &Labels) -> bool {
 
 /// Returns true if a task with these labels of its assignment waits for a volume that its node has
 /// lost. Any other starts on an empty one, as it would on another node.
-#[doc(hidden)]
 pub fn needs_its_data(labels: &Labels, slot: u64) -> bool {
     // A global service has no slots.
     slot > 0

@@ -116,7 +116,6 @@ impl Options {
     }
 
     /// Returns the options that are known to be someone's choice, because they are not the defaults.
-    #[doc(hidden)]
     pub fn chosen(self) -> Labels {
         let defaults = Self::default().to_labels();
         let mut labels = self.to_labels();
@@ -126,7 +125,6 @@ impl Options {
 
     /// Returns the options of volumes that share their rounds. One that is `written` wins over a
     /// default, and the strictest of several wins.
-    #[doc(hidden)]
     pub fn merged(written: &[Labels]) -> Self {
         let mut merged = Self::default();
         for key in merged.to_labels().into_keys() {

@@ -262,7 +262,6 @@ pub enum OrderStage {
 
 /// A client's request to return volumes to points.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RestoreRequest {
     /// By the volume's name.
     pub sources: BTreeMap<String, PointSource>,

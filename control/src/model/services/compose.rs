@@ -11,13 +11,10 @@ pub const NETWORK_MODE_LABEL: &str = "skep.network-mode";
 /// has this label too.
 pub const CONTAINER_NAME_LABEL: &str = "skep.container-name";
 /// The ports that a container exposes without publishing them, as `3000/tcp,5000-5002/udp`.
-#[doc(hidden)]
 pub const EXPOSE_LABEL: &str = "skep.expose";
 /// The services of its project, with commas, whose restart by `skep compose` also restarts this one.
-#[doc(hidden)]
 pub const RESTART_WITH_LABEL: &str = "skep.restart-with";
 /// A secret or config with this label may be empty. Without it, empty data means that none was sent.
-#[doc(hidden)]
 pub const EMPTY_LABEL: &str = "skep.empty";
 /// The targets of the mounts that may get another source, and so leave their data behind.
 pub const LEAVE_DATA_LABEL: &str = "skep.leave-data";
@@ -26,24 +23,20 @@ pub const OWNER_PREFIX: &str = "service:";
 
 /// Marks a *one-off*: a service that runs one command of `compose run`, and belongs to no revision
 /// of its stack. The value names the service whose settings it has.
-#[doc(hidden)]
 pub const ONE_OFF_LABEL: &str = "skep.one-off";
 /// Keeps the service's new tasks from starting, so that a client can attach to them first.
-#[doc(hidden)]
 pub const HELD_LABEL: &str = "skep.held";
 
 /// The leader adds it to the assignment of a task that stops while no other task of its service is
 /// to run. Requests have nowhere else to go, so draining would only prolong the outage.
 pub(crate) const NO_DRAIN_LABEL: &str = "skep.no-drain";
 
-#[doc(hidden)]
 pub fn is_one_off(labels: &Labels) -> bool {
     labels.contains_key(ONE_OFF_LABEL)
 }
 
 /// Returns the full names of the services that a service of a stack waits for, or whose namespaces
 /// it joins.
-#[doc(hidden)]
 pub fn needed_services(labels: &Labels) -> Vec<String> {
     let stack = labels.get(STACK_LABEL).map_or("", String::as_str);
     let awaited = Dependency::all(labels).unwrap_or_default().into_iter();
@@ -57,7 +50,6 @@ pub fn needed_services(labels: &Labels) -> Vec<String> {
 ///
 /// # Errors
 /// An entry is neither a port nor a range of ports.
-#[doc(hidden)]
 pub fn exposed_port_names(list: &str) -> Result<Vec<String>, String> {
     let mut names = Vec::new();
     for entry in list.split(',').filter(|entry| !entry.is_empty()) {
@@ -95,7 +87,6 @@ pub(crate) fn namespace_owners(labels: &Labels) -> impl Iterator<Item = &str> {
 }
 
 /// The names that Compose gives a container.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct ComposeNames<'a> {
     pub project: &'a str,

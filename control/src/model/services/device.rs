@@ -101,7 +101,6 @@ pub const DEVICE_RULES_LABEL: &str = "skep.device-cgroup-rules";
 ///
 /// # Errors
 /// Names a rule that the kernel would not take.
-#[doc(hidden)]
 pub fn device_rules(labels: &Labels) -> Result<Vec<String>, String> {
     let all = labels.get(DEVICE_RULES_LABEL).map_or("", String::as_str);
     let is_number = |text: &str| text == "*" || text.parse::<u32>().is_ok();

@@ -31,7 +31,6 @@ pub fn is_fenced(labels: &Labels) -> bool {
 
 /// The label with which the leader gives a task a longer lease. It has the time that the leader
 /// waits before it replaces the task, in milliseconds.
-#[doc(hidden)]
 pub const FENCE_DELAY_LABEL: &str = "skep.fence-delay";
 /// The least such time, which a service without the label has.
 pub(crate) const FENCE_DELAY_MS_MIN: u64 = FENCE_LEASE_MS + FENCE_MARGIN_MS;
@@ -71,7 +70,6 @@ impl Revision {
 }
 
 /// When the node of a fenced task stops it.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FenceTiming {
     /// How long after the node's lease has expired the task gets its stop signal, in milliseconds.

@@ -5,10 +5,8 @@ use crate::model::*;
 use serde::{Deserialize, Serialize};
 
 /// A service's [`Hooks`], as JSON. It has commands and variables, so only an admin may read it.
-#[doc(hidden)]
 pub const HOOKS_LABEL: &str = "skep.hooks";
 /// A node adds it to a task with hooks. The value is the assignment, which a crash does not change.
-#[doc(hidden)]
 pub const HOOKS_OF_LABEL: &str = "skep.hooks-of";
 
 /// The time for all `post_start` hooks of a start. It allows for an import on a slow card, and ends well
@@ -17,7 +15,6 @@ const POST_START_MS_MAX: u64 = 600_000;
 /// The least time for all `pre_stop` hooks of a stop. A longer grace period extends it.
 const PRE_STOP_MS_MIN: u64 = 60_000;
 
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HookKind {
     PostStart,
@@ -45,7 +42,6 @@ impl HookKind {
 }
 
 /// An empty field means the container's own setting.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Hook {
@@ -57,7 +53,6 @@ pub struct Hook {
     pub environment: Vec<String>,
 }
 
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Hooks {

@@ -7,7 +7,6 @@ use super::revision_diff::{Difference, compare, is_same_task};
 use crate::model::*;
 
 /// A node adds it to a task that takes a container over. The value is that container's ID.
-#[doc(hidden)]
 pub const TAKES_OVER_LABEL: &str = "skep.takes-over";
 /// The leader adds it to the assignment of a project's job, each run of which starts afresh.
 pub(crate) const JOB_RUN_LABEL: &str = "skep.job-run";
@@ -28,13 +27,11 @@ fn is_lasting(labels: &Labels) -> bool {
 
 impl TaskSpec {
     /// Has the tasks replaced. Unlike a forced update, that keeps lasting containers.
-    #[doc(hidden)]
     pub fn restart(&mut self) {
         self.force_update = self.force_update.wrapping_add(RESTART_UNIT);
     }
 
     /// Like [`Self::restart`], but the new tasks also wait for a step that has failed.
-    #[doc(hidden)]
     pub fn start_again(&mut self) {
         self.force_update = self.force_update.wrapping_add(START_UNIT);
     }

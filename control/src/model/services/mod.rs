@@ -13,10 +13,8 @@ mod lasting;
 mod release_number;
 pub(crate) mod revision_diff;
 mod service;
-#[doc(hidden)]
 pub mod stack;
 mod stopped;
-#[doc(hidden)]
 pub mod updates;
 
 pub use autoscale::*;

@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 
 /// A change of a whole stack. It is committed in one log entry, or refused.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub enum StackRequest {
     Deploy(StackDeploy),
     /// Returns to a revision, by default the one before the current.
@@ -17,7 +16,6 @@ pub enum StackRequest {
     /// Stores the passphrase of the secrets in this swarm's bundles.
     KeepPassphrase(BundlePassphrase),
     /// Takes a step of a stack's automatic updates.
-    #[doc(hidden)]
     Update {
         stack: String,
         request: updates::UpdateRequest,
@@ -26,7 +24,6 @@ pub enum StackRequest {
 
 /// The objects of a stack. Services refer to networks, secrets and configs by name.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct StackDeploy {
     pub stack: String,
     pub networks: Vec<NetworkSpec>,
@@ -39,7 +36,6 @@ pub struct StackDeploy {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-#[non_exhaustive]
 pub struct DeployOptions {
     /// Validates the deploy and changes nothing.
     pub dry_run: bool,
@@ -57,22 +53,18 @@ pub struct DeployOptions {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_unattended: bool,
     /// The project's services that this deploy leaves as they are, also with `prune`.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub kept: BTreeSet<String>,
     /// Those of `kept` that the project's files no longer have.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub orphans: BTreeSet<String>,
     /// `rollback_on_failure` is the deploy's own way of working, and no owner has asked for it. The
     /// leader then leaves a step that has started in place, with the services that are tied to it.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_steps: bool,
 }
 
 /// Begins the source of a stack's revision that `backup restore` has deployed.
-#[doc(hidden)]
 pub const RESTORE_SOURCE: &str = "backup ";
 
 impl DeployOptions {
@@ -89,7 +81,6 @@ impl DeployOptions {
 /// The last numbered bundle that was deployed as a stack.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-#[non_exhaustive]
 pub struct LatestRelease {
     pub number: ReleaseNumber,
 }
@@ -97,7 +88,6 @@ pub struct LatestRelease {
 /// What an accepted [`StackRequest`] did.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-#[non_exhaustive]
 pub struct StackReport {
     /// The stack's revision from now on. `None` if it was not recorded.
     pub revision: Option<u64>,
@@ -106,17 +96,14 @@ pub struct StackReport {
     pub warnings: Vec<String>,
     /// Those of `warnings` that say that the release gets no restore point. The owner must read
     /// them before its tasks touch the data.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub urgent_warnings: Vec<String>,
     /// The plan of a deploy.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<ServiceChange>,
 }
 
 /// How one revision differs from another.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RevisionChanges {
@@ -128,7 +115,6 @@ pub struct RevisionChanges {
 }
 
 /// What a deploy does to one service.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ServiceChange {
@@ -138,7 +124,6 @@ pub struct ServiceChange {
     pub details: Vec<String>,
 }
 
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ServiceAction {
@@ -159,7 +144,6 @@ pub enum ServiceAction {
 /// of status is a small write.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-#[non_exhaustive]
 pub struct StackHistory {
     /// In the order of their numbers.
     pub revisions: Vec<StackRevision>,
@@ -183,7 +167,6 @@ impl StackHistory {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-#[non_exhaustive]
 pub struct StackRevision {
     /// Counts from 1 for each stack.
     pub number: u64,
@@ -205,7 +188,6 @@ pub struct StackRevision {
 /// The outcome of a revision's latest rollout.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum RevisionStatus {
     #[default]
     Deploying,
@@ -230,7 +212,6 @@ impl RevisionStatus {
 /// All that a new leader needs to finish a deploy or a rollback.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-#[non_exhaustive]
 pub struct StackRollout {
     pub revision: u64,
     /// The version of the state before it began.
@@ -252,7 +233,6 @@ pub struct StackRollout {
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) removed_while_stopped: BTreeSet<String>,
     /// The stack's first revision has started on data that an earlier stack of its name has left.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub inherits_data: bool,
 }
@@ -260,7 +240,6 @@ pub struct StackRollout {
 /// The objects of one revision, each kind in the order of their names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-#[non_exhaustive]
 pub struct StackContent {
     /// They refer to networks by name, because a network that is created again has another ID.
     pub services: Vec<ServiceSpec>,
@@ -278,7 +257,6 @@ impl StackContent {
 /// The version of a secret or config that had a name in one revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-#[non_exhaustive]
 pub struct StackFile {
     pub kind: FileKind,
     pub name: String,
@@ -289,7 +267,6 @@ pub struct StackFile {
 /// How far a service is from running its spec, best first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum ServicePhase {
     #[default]
     Converged,
@@ -310,7 +287,6 @@ pub enum ServicePhase {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-#[non_exhaustive]
 pub struct ServiceProgress {
     pub phase: ServicePhase,
     /// What it waits for, or its task's error.
@@ -323,23 +299,18 @@ pub struct ServiceProgress {
     pub warnings: Vec<String>,
     /// Each task that its spec asks for has a process or has completed, and no other task runs on
     /// a node that is up. That does not say that they will go on working.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_settled: bool,
     /// `reason` names a step of an ordinary start, which is worth a line only if it lasts.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_routine: bool,
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub moved_containers: Vec<MovedContainer>,
 }
 
 /// A slot of a project that runs on another node than before, and therefore in another container.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-#[non_exhaustive]
 pub struct MovedContainer {
     pub slot: u64,
     /// The hostnames of the two nodes.
@@ -367,7 +338,6 @@ impl std::fmt::Display for MovedContainer {
 /// The passphrase that `fleet init` was given. No route returns it.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-#[non_exhaustive]
 pub struct BundlePassphrase {
     pub text: String,
 }

@@ -5,7 +5,6 @@
 use crate::model::ServiceSpec;
 
 /// Holds the replicas that the service gets when it is started.
-#[doc(hidden)]
 pub const STOPPED_LABEL: &str = "skep.stopped";
 /// Marks a service that a restore has stopped, and that the same or the next restore starts again.
 pub(crate) const RESTORING_LABEL: &str = "skep.stopped-by-restore";
@@ -14,7 +13,6 @@ const RESTORING_CONSTRAINT: &str = "node.id==stopped-by-restore";
 
 impl ServiceSpec {
     /// Returns the replicas of a stopped service before its stop, and `None` for any other.
-    #[doc(hidden)]
     pub fn stopped_replicas(&self) -> Option<u64> {
         let replicas = self.labels.get(STOPPED_LABEL)?.parse().ok();
         replicas.filter(|_| self.mode.replicated.is_some() && self.mode.replicas() == 0)
@@ -27,7 +25,6 @@ impl ServiceSpec {
     }
 
     /// Stops a replicated service that has replicas.
-    #[doc(hidden)]
     pub fn stop(&mut self) {
         let replicas = self.mode.replicas();
         if self.mode.replicated.is_some() && replicas > 0 {
@@ -38,7 +35,6 @@ impl ServiceSpec {
     }
 
     /// Undoes [`Self::stop`].
-    #[doc(hidden)]
     pub fn start(&mut self) {
         if let Some(replicas) = self.stopped_replicas() {
             self.set_replicas(replicas);
@@ -48,7 +44,6 @@ impl ServiceSpec {
 
     /// Stops a service, and records in it that a restore has done so. A job stays as it is, because an
     /// update would run it again, and so does a service that its owner has stopped.
-    #[doc(hidden)]
     pub fn stop_for_restore(&mut self) {
         if self.mode.global.is_some() && !self.is_stopped_for_restore() {
             let placement = self.task_template.placement.get_or_insert_default();
@@ -60,7 +55,6 @@ impl ServiceSpec {
         }
     }
 
-    #[doc(hidden)]
     pub fn is_stopped_for_restore(&self) -> bool {
         let placement = self.task_template.placement.iter();
         let mut constraints = placement.flat_map(|placement| &placement.constraints);
@@ -69,7 +63,6 @@ impl ServiceSpec {
     }
 
     /// Undoes [`Self::stop_for_restore`].
-    #[doc(hidden)]
     pub fn start_after_restore(&mut self) {
         if self.labels.remove(RESTORING_LABEL).is_some() {
             self.start();

@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 /// What a key may do. Each role includes those before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum Role {
     /// Reads the state, without tokens, secrets, commands and environment variables.
     #[default]
@@ -34,7 +33,6 @@ impl Role {
 /// What the swarm knows of a client's key. It is a record under its ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-#[non_exhaustive]
 pub struct AccessKey {
     /// The digest of the public key. It is computed like a node's ID.
     #[serde(rename = "ID")]
@@ -72,7 +70,6 @@ pub fn check_name(name: &str) -> Result<(), String> {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum AccessRequest {
     Create(AccessKey),
     /// The last admin key is removed only with `force`.
@@ -86,7 +83,6 @@ pub enum AccessRequest {
 /// that was away from the CA that it knows to the current one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-#[non_exhaustive]
 pub struct CaLineage {
     pub crosses: Vec<String>,
 }

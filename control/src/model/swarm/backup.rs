@@ -17,7 +17,6 @@ pub struct LastBackup {
 }
 
 /// The fleet's recent complete backups.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct BackupLog {
@@ -25,7 +24,6 @@ pub struct BackupLog {
     pub entries: Vec<LoggedBackup>,
 }
 
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct LoggedBackup {
@@ -38,7 +36,6 @@ pub struct LoggedBackup {
 }
 
 /// What a client says of a backup that it has completed.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct CompleteBackup {
@@ -49,7 +46,6 @@ pub struct CompleteBackup {
 }
 
 /// A volume or a path that a backup has.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct SavedData {
@@ -126,7 +122,6 @@ pub struct BoundPath {
 
 impl BoundPath {
     /// Returns true if the backup of this path has `path`.
-    #[doc(hidden)]
     pub fn covers(&self, path: &Path) -> bool {
         let relative = path.strip_prefix(&self.path);
         relative.is_ok_and(|relative| !self.without.iter().any(|left| relative.starts_with(left)))

@@ -5,14 +5,12 @@ use crate::model::*;
 /// The latest load of a tag on any node. The order of the Raft log decides which load that is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ImageTag {
     /// Of the image's manifest or index.
     pub digest: String,
     /// The node on which it was loaded.
     pub node: NodeId,
     /// An automatic update has given the tag this image, and no user.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_update: bool,
 }

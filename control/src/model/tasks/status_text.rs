@@ -11,7 +11,6 @@ pub const NODE_DOWN_ERROR: &str = "task: the node went down while it ran";
 /// Prefix of the error of a task whose container never started.
 pub const START_FAILED_PREFIX: &str = "starting container failed";
 /// Why the node has stopped a task that had joined the namespace of another service's task.
-#[doc(hidden)]
 pub const OWNER_EXITED_ERROR: &str = "the container whose namespace it had joined has exited";
 
 /// Prefix of the error of a task whose template could not be expanded.
@@ -23,7 +22,6 @@ pub(crate) const OUTDATED_MESSAGE: &str = "waiting to be replaced: a config has 
 
 /// Part of the error of a task whose node cannot reach the nodes that may have its image. The task
 /// waits, and its node tries again.
-#[doc(hidden)]
 pub const IMAGE_OUT_OF_REACH: &str = "waits for a node that has its image";
 
 /// Error of a task that has never passed its health check, and that its node leaves running.
@@ -41,7 +39,6 @@ pub(crate) const HELD_BACK_PREFIX: &str = "held back ";
 pub(crate) const SET_ASIDE_SEPARATOR: &str = "; project files: ";
 
 /// Returns the notices in a task's message, each with the command that brings its files back.
-#[doc(hidden)]
 pub fn set_aside_notices(message: &str) -> impl Iterator<Item = &str> {
     message.split(SET_ASIDE_SEPARATOR).skip(1)
 }
@@ -141,7 +138,6 @@ impl TaskStatus {
 
 /// The two parts of the message of an [`UpdateStatus`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct UpdateMessage<'a> {
     /// The progress or result of the last update. May be empty.
     pub update: &'a str,

@@ -19,7 +19,6 @@ use crate::volumes::{self, VolumeRecord};
 use crate::wire::Contact;
 
 /// What the agent knows of the volumes when it restores a backup.
-#[doc(hidden)]
 pub struct VolumeRestore<'a> {
     pub volumes: &'a [SavedVolume],
     /// The numbers of the volumes whose data is at hand.
@@ -47,7 +46,6 @@ struct Draft<'a> {
 impl SwarmRestore {
     /// Returns the [witnesses](Self::witnesses), and every other node that has a copy of a volume.
     /// One that was not asked would count as lost.
-    #[doc(hidden)]
     pub fn witnesses_of(&self, volumes: &[SavedVolume]) -> Vec<Contact> {
         let state = self.backup.state();
         let mut holders: BTreeSet<_> = volumes.iter().map(|volume| volume.node.clone()).collect();
@@ -68,7 +66,6 @@ impl SwarmRestore {
 
     /// Forgets the replicated volumes that were removed and created again after the backup. The
     /// swarm then learns each from the survivors' copies, where the old record would set them aside.
-    #[doc(hidden)]
     pub fn forget_replaced_volumes(
         &mut self,
         survivors: &BTreeMap<NodeId, Survivor>,
@@ -97,7 +94,6 @@ impl SwarmRestore {
     ///
     /// # Errors
     /// A record would exceed its quota.
-    #[doc(hidden)]
     pub fn take_volumes(&mut self, input: &VolumeRestore<'_>) -> Result<VolumePlan, ApiError> {
         let mut draft = Draft {
             state: self.backup.state(),
