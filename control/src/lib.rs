@@ -14,6 +14,7 @@ mod access;
 mod calendar;
 pub mod catalog;
 mod clock_skew;
+pub mod codec;
 pub mod compose;
 pub mod consensus;
 pub mod discovery;

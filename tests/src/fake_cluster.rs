@@ -213,7 +213,7 @@ impl FakeCluster {
     fn request(&mut self, request: Request) {
         self.tickets += 1;
         let ticket = Ticket(self.tickets);
-        self.input(Input::Request { ticket, request });
+        self.input(Input::request(ticket, request));
     }
 
     fn report(&mut self, number: usize) {
@@ -248,18 +248,21 @@ impl FakeCluster {
             now: self.now,
             loads: Vec::new(),
         };
-        let message = Message::Report(Box::new(report));
+        let message = Message::Report {
+            report: Box::new(report),
+            storage: None,
+        };
         let from = peer(number);
         self.receive(TransportEvent::Received { from, message });
     }
 
     fn input(&mut self, input: Input) {
-        let effects = self.engine.step(self.now, WallTime(1), input);
+        let effects = self.engine.handle(self.now, WallTime(1), input);
         self.apply_effects(effects);
         while let Some(number) = self.stored.pop_front() {
             let effects = self
                 .engine
-                .step(self.now, WallTime(1), Input::Stored(number));
+                .handle(self.now, WallTime(1), Input::Stored(number));
             self.apply_effects(effects);
         }
     }
@@ -272,12 +275,12 @@ impl FakeCluster {
         let errors = effects.answers.into_iter();
         let errors = errors.filter_map(|(_, response)| response.err());
         self.errors.extend(errors.map(|item| item.to_string()));
-        for send in effects.sends {
-            let Some(worker) = self.workers.get_mut(&send.to.node) else {
+        for (to, message) in effects.sends {
+            let Some(worker) = self.workers.get_mut(&to.node) else {
                 continue;
             };
-            match send.message {
-                Message::Bulletin(info) => worker.info_version = info.version,
+            match message {
+                Message::ClusterInfo { info, .. } => worker.info_version = info.version,
                 Message::Reported(ReportAck {
                     wants_whole: wants_full,
                     ..

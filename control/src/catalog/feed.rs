@@ -369,8 +369,8 @@ mod tests {
         let mut feed = Feed::default();
         let nodes = ["a".into(), "b".into()];
         feed.update(Millis(0), &listing(), live(&nodes), report);
-        let stored = postcard::to_vec(&feed).unwrap();
-        let mut feed: Feed = postcard::from_bytes(&stored).unwrap();
+        let stored = crate::codec::encode(&feed);
+        let mut feed: Feed = crate::codec::decode(&stored).unwrap();
         feed.recall_until(Millis(100));
         assert!(!feed.update(Millis(1), &listing(), live(&[]), report));
         assert!(!feed.update(Millis(2), &listing(), live(&nodes[..1]), report));

@@ -61,6 +61,7 @@ pub use record::{
 };
 pub(crate) use timeouts::TICK_MS;
 
+use crate::codec::{decode, encode};
 use crate::model::NodeId;
 use handshake::{Envelope, Handshake, Hello, LogPosition, Nonces};
 use message_filter::{LocalState, Verdict};
@@ -188,7 +189,7 @@ impl Consensus {
         if self.stale.is_some() || from == self.raft_id() || from == 0 {
             return Ok(());
         }
-        let envelope = postcard::from_bytes(bytes).map_err(|e| {
+        let envelope = decode(bytes).map_err(|e| {
             format!(
                 "failed to decode a message from member {from} (possibly from a newer version): {e}"
             )
@@ -578,11 +579,6 @@ impl Consensus {
         let number = u64::from_le_bytes(number.try_into().ok()?);
         (epoch == self.epoch).then_some(number)
     }
-}
-
-/// Encodes `envelope`. Writing to memory cannot fail for types of known length.
-fn encode(envelope: &Envelope) -> Vec<u8> {
-    postcard::to_vec(envelope).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 //! log driver gets the cluster's current default; nodes ignore changes to tasks that they already
 //! have.
 
-use crate::access::Restrictions;
+use crate::access::worker_grants;
 use crate::catalog::listing;
 use crate::labels::BALANCE_LABEL;
 use crate::limits::{NODE_SPEC_BYTES_MAX, estimated_size};
@@ -157,7 +157,7 @@ pub(crate) fn cluster_info(state: &State) -> ClusterInfo {
     let services = state.services();
     let measured = services.filter(|service| service.spec.autoscale().is_some());
     let measured = measured.map(|service| service.id.clone());
-    let info = ClusterInfo {
+    ClusterInfo {
         term: 0,
         version: state.version(),
         cluster: cluster.id.clone(),
@@ -171,9 +171,9 @@ pub(crate) fn cluster_info(state: &State) -> ClusterInfo {
         attachments: Arc::new(state.attachments().cloned().collect()),
         data_path_port: cluster.data_path_port,
         ca_crosses_pem: cluster.ca_crosses_pem.clone(),
-        measured: Arc::default(),
-    };
-    info.with_measured(measured, Restrictions::encode(state))
+        measured: Arc::new(measured.collect()),
+        worker_grants: worker_grants(state).map(Arc::new),
+    }
 }
 
 /// Returns the Raft members, ordered by node.

@@ -44,7 +44,7 @@ impl Engine {
     }
 
     /// Emits a finished key change, and the autolock setting if it has changed.
-    pub(super) fn emit_lock(&mut self, effects: &mut AnyEffects) {
+    pub(super) fn emit_lock(&mut self, effects: &mut Effects) {
         effects.rekeyed = self.raft_log.take_rekeyed();
         let has_manager_cert =
             (self.member.as_ref()).is_some_and(|member| member.role == NodeRole::Manager);

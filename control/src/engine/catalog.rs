@@ -11,7 +11,7 @@ use crate::view::CatalogSource;
 
 impl Engine {
     /// Records the ports that a recovered task's image exposes. Call it before the first step.
-    /// [`AnyInput::Prepared`] carries those of later tasks.
+    /// [`Input::Prepared`] carries those of later tasks.
     pub fn set_exposed_ports(&mut self, task: &TaskId, ports: Vec<u16>) {
         self.worker.set_exposed_ports(task, ports);
     }
@@ -59,9 +59,9 @@ impl Engine {
     /// worker's claims count only if the leader has granted them.
     fn node_report(&self, node: &NodeId, networks: &BTreeSet<NetworkId>) -> NodeReport {
         let is_own = self.node.as_ref() == Some(node);
-        let (body, mut exposed) = match self.gossip.as_ref().and_then(|it| it.record(node)) {
-            Some(record) if !is_own => (record.body(), record.exposed_ports()),
-            _ if is_own => (self.own_record_body(), self.worker.exposed_ports()),
+        let body = match self.gossip.as_ref().and_then(|it| it.record(node)) {
+            Some(record) if !is_own => record.body(),
+            _ if is_own => self.own_tasks_and_addresses(),
             _ => return NodeReport::default(),
         };
         let is_trusted = is_own || self.listed_managers().any(|manager| manager == node);
@@ -84,7 +84,7 @@ impl Engine {
                     service: it.service,
                     health,
                     addresses: it.addresses,
-                    exposed: exposed.remove(&assignment).unwrap_or_default(),
+                    exposed: it.exposed_ports,
                     assignment,
                 })
             });

@@ -5,10 +5,10 @@
 //! addresses. Without keys there is no gossip, and connections determine liveness.
 
 use super::*;
+use crate::codec::FIRST_VERSION;
 use crate::discovery::{NodeRoute, NodeRouteInfo};
 use crate::dispatcher::assignments::UNSPECIFIED_ADDR;
-use crate::gossip::{Addenda, Body, DuplicateNode, Endpoint, Gossip, GossipOutput, Keys};
-use crate::state::FIRST_VERSION;
+use crate::gossip::{Body, DuplicateNode, Endpoint, Gossip, GossipOutput, Keys};
 use std::net::SocketAddr;
 
 /// How long managers must reject this node as a duplicate, with no other message from them, before
@@ -134,7 +134,10 @@ impl Engine {
                 self.on_rejected_as_duplicate(at, &by, first)
             }
             TransportEvent::Received { from, message } => {
-                self.on_received(at, from, message.into())
+                if from.role == NodeRole::Manager {
+                    self.duplicate_since = None;
+                }
+                self.on_message(at, from, message);
             }
             TransportEvent::Datagram { from, bytes } => {
                 if let Some(gossip) = &mut self.gossip {
@@ -149,16 +152,9 @@ impl Engine {
         }
     }
 
-    pub(super) fn on_received(&mut self, at: Moment, from: Peer, message: AnyMessage) {
-        if from.role == NodeRole::Manager {
-            self.duplicate_since = None;
-        }
-        self.on_message(at, from, message);
-    }
-
     /// Publishes changes to this node's record and processes the output of gossip. Returns true if
     /// anything changed locally.
-    pub(super) fn process_gossip(&mut self, at: Moment, effects: &mut AnyEffects) -> bool {
+    pub(super) fn process_gossip(&mut self, at: Moment, effects: &mut Effects) -> bool {
         if self.gossip.is_none() {
             self.start_gossip(at.now);
         }
@@ -166,9 +162,7 @@ impl Engine {
         if self.gossip.is_some() && std::mem::take(&mut self.is_record_stale) {
             self.floating.touch();
             let own = self.own_record_body();
-            let addenda = self.own_addenda();
             if let Some(gossip) = &mut self.gossip {
-                gossip.set_addenda(at.now, addenda);
                 gossip.set_own(at.now, own);
             }
         }
@@ -191,7 +185,7 @@ impl Engine {
             .datagrams
             .extend(datagrams.map(|(to, bytes)| Datagram { to, bytes }));
         let messages = out.messages.into_iter();
-        let messages = messages.map(|(to, bytes)| (to, Message::Gossip(bytes).into()));
+        let messages = messages.map(|(to, bytes)| (to, Message::Gossip(bytes)));
         effects.sends.extend(messages);
         let mut has_changed = false;
         for node in &out.changed {
@@ -266,10 +260,9 @@ impl Engine {
         true
     }
 
-    fn own_addenda(&self) -> Addenda {
-        Addenda {
+    fn own_record_body(&self) -> Body {
+        Body {
             managers: self.vouched_managers(),
-            exposed_ports: self.worker.exposed_ports(),
             machine_faults: self.machine_faults,
             agent_faults: self.agent_faults,
             listing_stamp: self.own_listing_stamp(),
@@ -279,10 +272,13 @@ impl Engine {
                 .as_ref()
                 .map_or_else(Vec::new, Gossip::named_out_of_reach),
             is_past_trial: self.fallback_log_version.is_none(),
+            ..self.own_tasks_and_addresses()
         }
     }
 
-    pub(super) fn own_record_body(&self) -> Body {
+    /// Returns the part of this node's record from which the catalogue is built. The rest depends on
+    /// the catalogue.
+    pub(super) fn own_tasks_and_addresses(&self) -> Body {
         let assigned = self.worker.assigned();
         let endpoints = assigned.filter_map(|it| {
             let observed = self.worker.seen(&it.id)?;
@@ -301,6 +297,7 @@ impl Engine {
                 container: container.map_or_else(ContainerId::default, |it| it.container.clone()),
                 addresses: task_addresses(it, latest),
                 serves: self.backend_of(it, observed, &NodeId::default()).is_some(),
+                exposed_ports: self.worker.exposed_ports(&it.id).to_vec(),
             };
             Some((it.id.clone(), endpoint))
         });
@@ -328,6 +325,7 @@ impl Engine {
             },
             lacks: self.required_log_version.unwrap_or(0),
             is_back_soon: self.is_back_soon,
+            ..Body::default()
         }
     }
 

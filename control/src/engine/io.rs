@@ -1,18 +1,51 @@
-//! The engine's input and output in their extensible forms, and the released entry points that wrap
-//! [`Engine::handle`]. The released [`Input`] and [`Effects`] cannot grow, because programs may
-//! match on all their variants and fields.
+//! The engine's inputs, and the effects that it returns for each.
 
 use super::*;
 use crate::catalog::reload::RenderStatus;
 
-/// Any input of the engine.
+/// A caller-chosen number that matches a response to its request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Ticket(pub u64);
+
+/// An input of the engine.
 #[derive(Clone, Debug)]
-pub enum AnyInput {
-    Released(Input),
+pub enum Input {
     /// A client's request. Its reply carries the same ticket.
-    Operation(Ticket, Operation),
-    /// Like `Operation`, with the name of its caller for the history.
-    Ordered(Ticket, Operation, String),
+    Request {
+        ticket: Ticket,
+        request: Request,
+        /// Who ordered it, for the history. Empty if no user did.
+        caller: String,
+    },
+    Observed(Observation),
+    /// All writes of the effects with this number, and of earlier effects, are durable.
+    Stored(u64),
+    /// The time in `wake_at` was reached. Harmless at any other time.
+    Wake,
+    /// This node's description. Sent at startup and on every change.
+    Describe(NodeDescription),
+    /// This node has joined a cluster, and its certificate is durable.
+    Joined(Box<NodeMembership>),
+    /// This node has a new certificate with this role.
+    Certified(NodeRole),
+    /// Re-encrypt the entire Raft log with this key, which is already durable.
+    Rekey(LogKey),
+    /// This node's advertised address has changed.
+    Moved(std::net::SocketAddr),
+    /// The managers report that this node was removed from the cluster.
+    Removed,
+    /// The agent is about to exit, so a leader transfers leadership. Keep stepping the engine for
+    /// about a second.
+    Stopping,
+    /// The agent will restart soon and its containers keep running. Other nodes are notified and
+    /// wait for it. Send this before `Stopping`.
+    BackSoon,
+    /// This node's condition. Sent at startup and on every change.
+    Condition(Condition),
+    /// The names of this node's standalone containers. Sent at startup and on every change.
+    Named(Vec<ContainerNames>),
+    /// A transport event, such as a message or a disconnect.
+    Heard(TransportEvent),
     /// Why the data directory cannot be written, or `None` when it can again.
     DiskError(Option<String>),
     /// What is wrong with this machine. Sent on every change.
@@ -25,8 +58,6 @@ pub enum AnyInput {
     Lan(crate::floating::LanInput),
     /// This node's copies of replicated volumes. Sent at startup and on every change.
     Copies(crate::model::replication::CopyReports),
-    /// A message from another node.
-    Received(Peer, AnyMessage),
     /// A task's container was prepared, and its image exposes these ports.
     Prepared(Observation, Vec<u16>),
     /// The state of a task's catalogue configs has changed.
@@ -35,7 +66,7 @@ pub enum AnyInput {
     HeldBack(TaskId, String),
     /// A task is to be replaced on its node, for this reason. That is no failure.
     Restart(TaskId, String),
-    /// What `Copies` has no field for. Sent before it.
+    /// This node's restore points and the troubles of its copies. Sent before `Copies`.
     Notes(crate::model::replication::StorageNotes),
     /// What this agent has seen of its services' data, without the disks. Sent on every change.
     Data(crate::model::data_report::DataReport),
@@ -51,85 +82,61 @@ pub enum AnyInput {
     StartContainer(TaskId),
 }
 
-impl From<Input> for AnyInput {
-    fn from(input: Input) -> Self {
-        Self::Released(input)
-    }
-}
-
-/// Any work for the caller. [`Effects`] describes the fields and the order in which to perform
-/// them.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct AnyEffects {
-    pub routes: Option<Routes>,
-    pub steps: Vec<Step>,
-    pub writes: Vec<Write>,
-    pub stored: u64,
-    pub answers: Vec<(Ticket, Result<AnyReply, ApiError>)>,
-    pub events: Vec<Event>,
-    /// What to append to this node's history.
-    pub history: Vec<crate::view::HistoryEvent>,
-    pub sends: Vec<(Contact, AnyMessage)>,
-    pub datagrams: Vec<Datagram>,
-    pub trust: Option<Trust>,
-    pub lock: Option<Lock>,
-    pub rekeyed: Option<LogKey>,
-    pub wake_at: Option<Millis>,
-}
-
-impl AnyEffects {
-    /// Returns the effects that have a released form.
-    fn into_released(self) -> Effects {
-        let answers = self.answers.into_iter();
-        let answers = answers.map(|(ticket, reply)| (ticket, reply.map(AnyReply::into_released)));
-        let sends = self.sends.into_iter().filter_map(|(to, message)| {
-            let message = message.into_released()?;
-            Some(OutgoingMessage { to, message })
-        });
-        Effects {
-            routes: self.routes,
-            steps: self.steps,
-            writes: self.writes,
-            stored: self.stored,
-            answers: answers.collect(),
-            events: self.events,
-            sends: sends.collect(),
-            datagrams: self.datagrams,
-            trust: self.trust,
-            lock: self.lock,
-            rekeyed: self.rekeyed,
-            wake_at: self.wake_at,
+impl Input {
+    /// Returns the input for a request that names no caller.
+    pub fn request(ticket: Ticket, request: Request) -> Self {
+        let caller = String::new();
+        Self::Request {
+            ticket,
+            request,
+            caller,
         }
     }
 }
 
-impl Engine {
-    /// Like [`Self::handle`], for the released inputs and effects.
-    pub fn step(&mut self, now: Millis, wall: WallTime, input: Input) -> Effects {
-        self.handle(now, wall, input.into()).into_released()
-    }
+/// A datagram for another node. Delivery is not guaranteed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Datagram {
+    pub to: Contact,
+    pub bytes: Vec<u8>,
+}
 
-    /// Like [`Self::step`], for [`AnyInput::Operation`].
-    pub fn submit(
-        &mut self,
-        now: Millis,
-        wall: WallTime,
-        ticket: Ticket,
-        operation: Operation,
-    ) -> Effects {
-        let input = AnyInput::Operation(ticket, operation);
-        self.handle(now, wall, input).into_released()
-    }
+/// Which peers this node trusts. Replaces the previous value.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Trust {
+    /// The cluster's CA certificates, in PEM. Empty means unchanged.
+    pub ca_certs_pem: Vec<String>,
+    /// Removed nodes. They are disconnected at once, even if their certificates are valid.
+    pub removed: BTreeSet<NodeId>,
+    /// The role that this node's certificate should have. If it differs, the agent obtains a new
+    /// certificate and sends `Certified`.
+    pub role: NodeRole,
+    /// Cross-signed CA certificates to present with this node's own, in PEM. They let peers that
+    /// trust only a retiring CA verify the current one. Unchanged if `ca_certs_pem` is empty.
+    pub ca_crosses_pem: Vec<String>,
+}
 
-    /// Like [`Self::step`], for [`AnyInput::Rendered`].
-    pub fn report_render(
-        &mut self,
-        now: Millis,
-        wall: WallTime,
-        task: &TaskId,
-        status: RenderStatus,
-    ) -> Effects {
-        let input = AnyInput::Rendered(task.clone(), status);
-        self.handle(now, wall, input).into_released()
-    }
+/// Work for the caller, in this order: routes, steps, writes, then the rest. Perform the writes in
+/// order and send `Stored(stored)` once all are durable.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Effects {
+    pub routes: Option<Routes>,
+    pub steps: Vec<Step>,
+    pub writes: Vec<Write>,
+    /// The number to pass to `Stored`. Meaningful only if there are writes.
+    pub stored: u64,
+    pub answers: Vec<(Ticket, Result<RequestReply, ApiError>)>,
+    pub events: Vec<Event>,
+    /// What to append to this node's history.
+    pub history: Vec<crate::view::HistoryEvent>,
+    pub sends: Vec<(Contact, Message)>,
+    pub datagrams: Vec<Datagram>,
+    pub trust: Option<Trust>,
+    /// How this node's secrets must be protected on disk, if that may have changed. Ignore a value
+    /// whose version is lower than the one already applied.
+    pub lock: Option<Lock>,
+    /// Re-encryption has finished: no record uses any other key.
+    pub rekeyed: Option<LogKey>,
+    /// The deadline for the next `Wake`. Replaces the previous one. `None` if nothing is due.
+    pub wake_at: Option<Millis>,
 }

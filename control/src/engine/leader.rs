@@ -51,7 +51,7 @@ pub(super) struct LeaderState {
     /// own role and addresses.
     shared_info: ClusterInfo,
     /// The records that are sent with `shared_info`.
-    shared_records: Option<NodeRecords>,
+    shared_records: NodeRecords,
     node_info: BTreeMap<NodeId, (NodeRole, Vec<Address>)>,
     /// The directory in `shared_info` lacks changes of services or networks.
     is_directory_stale: bool,
@@ -130,8 +130,7 @@ impl LeaderState {
         self.directory_throttled_until = now.plus(pause_ms.min(DIRECTORY_PAUSE_MS_MAX));
         self.is_directory_stale = false;
         shared.version = self.shared_info.version;
-        let records = state.records_for_nodes();
-        let records = records.map(|it| crate::floating::Plan::of(state).add_to(it));
+        let records = crate::floating::Plan::of(state).add_to(state.records_for_nodes());
         if shared != self.shared_info || records != self.shared_records {
             self.shared_records = records;
             shared.version = state.version();
@@ -321,7 +320,7 @@ impl Engine {
     }
 
     /// Drops the leader state after this node has lost leadership.
-    pub(super) fn step_down(&mut self, now: Millis, effects: &mut AnyEffects) {
+    pub(super) fn step_down(&mut self, now: Millis, effects: &mut Effects) {
         if let Some(manager) = &mut self.manager {
             if let Some(leader) = manager.leader_state.take() {
                 log::info!(
@@ -437,7 +436,7 @@ impl Engine {
         }
         if rebuilds || dirty.nodes.contains(own) {
             let own_info = leader.info_for(own);
-            let records = leader.shared_records.clone().unwrap_or_default();
+            let records = leader.shared_records.clone();
             self.set_node_records(records);
             // A single node restarts from the cluster state. Persist cluster info when there are
             // other nodes, so that the node log shows this if the cluster state is damaged.
@@ -450,7 +449,7 @@ impl Engine {
     }
 
     /// Sends pending updates to the nodes.
-    pub(super) fn send_updates(&mut self, now: Millis, effects: &mut AnyEffects) {
+    pub(super) fn send_updates(&mut self, now: Millis, effects: &mut Effects) {
         let Some(leader) = self.leader_state_mut() else {
             return;
         };
@@ -459,7 +458,7 @@ impl Engine {
         }
     }
 
-    fn send_update(&self, pending: &PendingUpdates, effects: &mut AnyEffects) {
+    fn send_update(&self, pending: &PendingUpdates, effects: &mut Effects) {
         let Some(leader) = self.leader_state() else {
             return;
         };
@@ -475,9 +474,9 @@ impl Engine {
                 addresses: node.addresses.clone(),
                 ..leader.shared_info.clone()
             };
-            let message = match leader.shared_records.clone() {
-                Some(records) => AnyMessage::ClusterInfo(Box::new(info), records),
-                None => Message::Bulletin(Box::new(info)).into(),
+            let message = Message::ClusterInfo {
+                info: Box::new(info),
+                records: leader.shared_records.clone(),
             };
             self.send(&node.id, message, effects);
         }
@@ -625,7 +624,7 @@ pub(super) fn undelivered_assignments(
 
 /// Returns the encoded size in bytes.
 fn encoded_len(value: &impl serde::Serialize) -> usize {
-    postcard::to_vec(value).map_or(usize::MAX, |bytes| bytes.len())
+    crate::codec::encode(value).len()
 }
 
 /// Truncates a reported state to the size limits, which a correct node never exceeds.

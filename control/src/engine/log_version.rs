@@ -9,30 +9,27 @@
 //! Invariant: entries are applied atomically and without gaps. A log that could not be read is
 //! never written, unless the node leaves the cluster.
 
-use super::replication::Proposal;
 use super::*;
+use crate::codec::{Entry, split_marker};
 use crate::error::upgrade_message;
-use crate::state;
+use crate::state::Change;
 
-/// Decodes a log entry, and the caller's name that may follow it. `max_version` is the newest
-/// version that this node supports.
+/// Decodes a log entry. `max_version` is the newest version that this node supports.
 ///
 /// # Errors
 /// Returns the required version. An entry that claims a supported version but fails to decode is
 /// treated as requiring `reads + 1`.
-pub(super) fn decode_entry(data: &[u8], max_version: u16) -> Result<(Proposal, &str), u16> {
-    let (required, bytes) = state::split_marker(data);
+pub(super) fn decode_entry(data: &[u8], max_version: u16) -> Result<Entry<'_, Change>, u16> {
+    let (required, _) = split_marker(data);
     if required > max_version {
         return Err(required);
     }
-    let (proposal, rest) =
-        postcard::take_from_bytes(bytes).map_err(|_| max_version.saturating_add(1))?;
-    Ok((proposal, postcard::from_bytes(rest).unwrap_or_default()))
+    Entry::read(data).map_err(|_| max_version.saturating_add(1))
 }
 
 /// Decodes a snapshot of the cluster state, with the same errors as `decode_entry`.
 pub(super) fn decode_snapshot(bytes: &[u8], max_version: u16) -> Result<State, u16> {
-    let (required, _) = state::split_marker(bytes);
+    let (required, _) = split_marker(bytes);
     if required <= max_version {
         State::from_snapshot(bytes).map_err(|_| max_version.saturating_add(1))
     } else {

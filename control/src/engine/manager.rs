@@ -31,14 +31,14 @@ const LARGE_PLAN: usize = 1_000;
 const SKIPPED_TICKS_MAX: usize = *crate::consensus::ELECTION_TICKS.end();
 
 /// The response to send when a proposal commits.
-pub(super) type Reply = Option<(Ticket, AnyReply)>;
+pub(super) type Reply = Option<(Ticket, RequestReply)>;
 
 /// A queued request.
 pub(super) struct QueuedRequest {
     /// Empty if no client ordered it.
     caller: String,
     ticket: Ticket,
-    request: Operation,
+    request: Request,
     queued_at: Millis,
 }
 
@@ -50,13 +50,13 @@ pub(super) struct Manager {
     pub(super) queued_ready: u64,
     writing_ready: u64,
     /// The first proposal of a new or forced new cluster.
-    pub(super) initial_proposal: Option<(Ticket, Vec<Change>, AnyReply)>,
+    pub(super) initial_proposal: Option<(Ticket, Vec<Change>, RequestReply)>,
     pub(super) requests: VecDeque<QueuedRequest>,
     /// The single proposal in flight.
     pub(super) proposal: Option<(u64, Reply)>,
     pub(super) unresolved: Vec<UnresolvedProposal>,
     /// Responses that wait for a quorum to confirm leadership, by read number.
-    pub(super) reads: BTreeMap<u64, (Ticket, Result<AnyReply, ApiError>)>,
+    pub(super) reads: BTreeMap<u64, (Ticket, Result<RequestReply, ApiError>)>,
     pub(super) is_plan_stale: bool,
     /// The last proposal was a large plan, so a waiting request goes next.
     pub(super) prefers_requests: bool,
@@ -74,7 +74,7 @@ pub(super) struct Manager {
 impl Manager {
     pub(super) fn new(
         raft: Quorum,
-        initial_proposal: Option<(Ticket, Vec<Change>, AnyReply)>,
+        initial_proposal: Option<(Ticket, Vec<Change>, RequestReply)>,
     ) -> Self {
         Self {
             raft,
@@ -125,8 +125,7 @@ impl Manager {
     fn first_read(&self) -> Option<(usize, Millis)> {
         self.leader_state.as_ref()?;
         let mut queue = self.requests.iter().enumerate();
-        let (position, read) =
-            queue.find(|(_, it)| matches!(it.request, Operation::Request(Request::Barrier)))?;
+        let (position, read) = queue.find(|(_, it)| matches!(it.request, Request::Barrier))?;
         Some((position, read.queued_at.plus(READ_WAIT_MS)))
     }
     /// Returns how many ticks may be slept through. None are while the agent is stopping.
@@ -217,11 +216,12 @@ impl Engine {
         &mut self,
         at: Moment,
         ticket: Ticket,
-        request: Operation,
-        effects: &mut AnyEffects,
+        request: Request,
+        caller: String,
+        effects: &mut Effects,
     ) {
         let reject = |error| (ticket, Err(error));
-        if let Operation::Request(Request::SwarmLeave { force }) = request {
+        if let Request::SwarmLeave { force } = request {
             return self.handle_leave_request(at, ticket, force, effects);
         }
         if let Some(error) = self.eviction_error() {
@@ -230,10 +230,8 @@ impl Engine {
         }
         let Some(manager) = &mut self.manager else {
             let error = match request {
-                Operation::Request(Request::SwarmInit(init)) => {
-                    self.init_cluster(ticket, &init).err()
-                }
-                Operation::Restore(restore) => self.restore_cluster(at, ticket, *restore).err(),
+                Request::SwarmInit(init) => self.init_cluster(ticket, &init).err(),
+                Request::Restore(restore) => self.restore_cluster(at, ticket, *restore).err(),
                 _ => Some(self.not_leader_error()),
             };
             effects.answers.extend(error.map(reject));
@@ -244,7 +242,7 @@ impl Engine {
             effects.answers.push(reject(ApiError::unavailable(message)));
             return;
         }
-        if let Operation::Request(Request::SwarmInit(init)) = &request
+        if let Request::SwarmInit(init) = &request
             && init.force_new_cluster
             && !manager.is_alone()
         {
@@ -256,22 +254,14 @@ impl Engine {
         manager.requests.push_back(QueuedRequest {
             ticket,
             request,
-            caller: String::new(),
+            caller,
             queued_at: at.now,
         });
     }
 
-    /// Notes who ordered the latest request, if that was queued.
-    pub(super) fn name_caller(&mut self, ticket: Ticket, caller: String) {
-        let last = self.manager.as_mut().and_then(|it| it.requests.back_mut());
-        if let Some(queued) = last.filter(|it| it.ticket == ticket) {
-            queued.caller = caller;
-        }
-    }
-
     /// Rejects queued requests once another leader is known or they have waited `REQUEST_WAIT_MS`.
     /// Returns true if any were rejected.
-    pub(super) fn reject_queued(&mut self, now: Millis, effects: &mut AnyEffects) -> bool {
+    pub(super) fn reject_queued(&mut self, now: Millis, effects: &mut Effects) -> bool {
         let Some(manager) = &mut self.manager else {
             return false;
         };
@@ -298,7 +288,7 @@ impl Engine {
         at: Moment,
         ticket: Ticket,
         force: bool,
-        effects: &mut AnyEffects,
+        effects: &mut Effects,
     ) {
         let allowed = match &self.manager {
             _ if self.node.is_none() => {
@@ -356,7 +346,7 @@ impl Engine {
         }
     }
 
-    pub(super) fn plan(&mut self, at: Moment, effects: &mut AnyEffects) {
+    pub(super) fn plan(&mut self, at: Moment, effects: &mut Effects) {
         // These changes go alone, so that no task is placed by the rules that they end.
         let changes = self.plan_worker_access();
         if !changes.is_empty() {
@@ -412,7 +402,7 @@ impl Engine {
     }
 
     /// Processes the next queued request. Returns false if there is none.
-    pub(super) fn process_next_request(&mut self, at: Moment, effects: &mut AnyEffects) -> bool {
+    pub(super) fn process_next_request(&mut self, at: Moment, effects: &mut Effects) -> bool {
         let Some(node) = &self.node else {
             return false;
         };
@@ -487,16 +477,16 @@ impl Engine {
             faults.is_some_and(|faults| faults.is_disk_low || faults.is_disk_full)
         };
         let outcome = match (request, &manager.leader_state) {
-            (Operation::Stack(request), Some(leader)) => {
+            (Request::Stack(request), Some(leader)) => {
                 leader.evaluate_stack(context, evidence, *request, &is_disk_low)
             }
-            (Operation::Stack(request), None) => stack::evaluate(&mut context, evidence, *request),
-            (Operation::Volume(request), Some(leader)) => leader.evaluate_volume(context, &request),
-            (Operation::RestorePoints(request), Some(leader)) => {
+            (Request::Stack(request), None) => stack::evaluate(&mut context, evidence, *request),
+            (Request::Volume(request), Some(leader)) => leader.evaluate_volume(context, &request),
+            (Request::RestorePoints(request), Some(leader)) => {
                 leader.evaluate_restore(context, evidence, &request)
             }
-            (Operation::DataRestore(order), _) => stack::evaluate_restore(&mut context, *order),
-            (Operation::Reboot(node, step), _) => {
+            (Request::DataRestore(order), _) => stack::evaluate_restore(&mut context, *order),
+            (Request::Reboot(node, step), _) => {
                 let boot_id = |id: &NodeId| gossip.as_ref().map_or(0, |it| it.boot_id(id));
                 request::reboot::evaluate(&context, manager.raft.voters(), &boot_id, &node, step)
             }
@@ -512,8 +502,8 @@ impl Engine {
         caller: &str,
         at: Moment,
         ticket: Ticket,
-        outcome: Result<request::Accepted<AnyReply>, ApiError>,
-        effects: &mut AnyEffects,
+        outcome: Result<request::Accepted, ApiError>,
+        effects: &mut Effects,
     ) {
         match outcome.map(|it| request::with_route_warnings(&self.state, it)) {
             // A deposed leader lacks its successor's changes, so its refusal could be wrong.
@@ -531,7 +521,7 @@ impl Engine {
 
     /// Lets a read that has waited `READ_WAIT_MS` pass the pending changes, none of which has been
     /// acknowledged. Returns false if there is none.
-    pub(super) fn expedite_read(&mut self, now: Millis, effects: &mut AnyEffects) -> bool {
+    pub(super) fn expedite_read(&mut self, now: Millis, effects: &mut Effects) -> bool {
         let overdue = self.manager.as_mut().and_then(|manager| {
             let (position, _) = manager.first_read().filter(|(_, due)| *due <= now)?;
             manager.requests.remove(position)
@@ -547,8 +537,8 @@ impl Engine {
     fn confirm_by_read(
         &mut self,
         ticket: Ticket,
-        response: Result<AnyReply, ApiError>,
-        effects: &mut AnyEffects,
+        response: Result<RequestReply, ApiError>,
+        effects: &mut Effects,
     ) {
         let Some(manager) = &mut self.manager else {
             return;

@@ -31,16 +31,15 @@ pub use crate::error::WAS_REMOVED;
 pub use crate::gossip::{Condition, Images, Keys, Load};
 pub use crate::model::{Event, Millis, NodeDescription, WallTime};
 pub use crate::request::{
-    AnyReply, ApiError, BootstrapCa, CaRotate, JoinAccepted, Kind, NodeJoin, Operation, Request,
-    RequestReply, SwarmInit,
+    ApiError, BootstrapCa, CaRotate, JoinAccepted, Kind, NodeJoin, Request, RequestReply, SwarmInit,
 };
 pub use crate::view::View;
 pub use crate::wal::encryption::{KEY_BYTES, LogKey, LogKeys};
 pub use crate::wal::format::{Corrupt, Log, OldLogPolicy, Unreadable, Write};
-pub use crate::wire::{AnyMessage, Contact, Message, Peer, TransportEvent};
+pub use crate::wire::{Contact, Message, Peer, TransportEvent};
 pub use crate::worker::{Observation, Step};
 pub use gossip_input::KeySource;
-pub use io::{AnyEffects, AnyInput};
+pub use io::{Datagram, Effects, Input, Ticket, Trust};
 
 use crate::access::Restrictions;
 use crate::consensus::{Consensus as Quorum, Record};
@@ -107,100 +106,6 @@ pub struct Recovered {
     pub found: Vec<Observation>,
     /// The previous agent's routes and NAT rules are still in the kernel. False after a reboot.
     pub leads_on: bool,
-}
-
-/// A caller-chosen number that matches a response to its request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ticket(pub u64);
-
-/// A released input of the engine. New kinds are added to [`AnyInput`].
-#[derive(Clone, Debug)]
-pub enum Input {
-    Request {
-        ticket: Ticket,
-        request: Request,
-    },
-    Observed(Observation),
-    /// All writes of the effects with this number, and of earlier effects, are durable.
-    Stored(u64),
-    /// The time in `wake_at` was reached. Harmless at any other time.
-    Wake,
-    /// This node's description. Sent at startup and on every change.
-    Describe(NodeDescription),
-    /// This node has joined a cluster, and its certificate is durable.
-    Joined(Box<NodeMembership>),
-    /// This node has a new certificate with this role.
-    Certified(NodeRole),
-    /// Re-encrypt the entire Raft log with this key, which is already durable.
-    Rekey(LogKey),
-    /// This node's advertised address has changed.
-    Moved(std::net::SocketAddr),
-    /// The managers report that this node was removed from the cluster.
-    Removed,
-    /// The agent is about to exit, so a leader transfers leadership. Keep stepping the engine for
-    /// about a second.
-    Stopping,
-    /// The agent will restart soon and its containers keep running. Other nodes are notified and
-    /// wait for it. Send this before `Stopping`.
-    BackSoon,
-    /// This node's condition. Sent at startup and on every change.
-    Condition(Condition),
-    /// The names of this node's standalone containers. Sent at startup and on every change.
-    Named(Vec<ContainerNames>),
-    /// A transport event, such as a message or a disconnect.
-    Heard(TransportEvent),
-}
-
-/// A message for another node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OutgoingMessage {
-    pub to: Contact,
-    pub message: Message,
-}
-
-/// A datagram for another node. Delivery is not guaranteed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Datagram {
-    pub to: Contact,
-    pub bytes: Vec<u8>,
-}
-
-/// Which peers this node trusts. Replaces the previous value.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Trust {
-    /// The cluster's CA certificates, in PEM. Empty means unchanged.
-    pub ca_certs_pem: Vec<String>,
-    /// Removed nodes. They are disconnected at once, even if their certificates are valid.
-    pub removed: BTreeSet<NodeId>,
-    /// The role that this node's certificate should have. If it differs, the agent obtains a new
-    /// certificate and sends `Certified`.
-    pub role: NodeRole,
-    /// Cross-signed CA certificates to present with this node's own, in PEM. They let peers that
-    /// trust only a retiring CA verify the current one. Unchanged if `ca_certs_pem` is empty.
-    pub ca_crosses_pem: Vec<String>,
-}
-
-/// Work for the caller, in this order: routes, steps, writes, then the rest. Perform the writes in
-/// order and send `Stored(stored)` once all are durable.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Effects {
-    pub routes: Option<Routes>,
-    pub steps: Vec<Step>,
-    pub writes: Vec<Write>,
-    /// The number to pass to `Stored`. Meaningful only if there are writes.
-    pub stored: u64,
-    pub answers: Vec<(Ticket, Result<RequestReply, ApiError>)>,
-    pub events: Vec<Event>,
-    pub sends: Vec<OutgoingMessage>,
-    pub datagrams: Vec<Datagram>,
-    pub trust: Option<Trust>,
-    /// How this node's secrets must be protected on disk, if that may have changed. Ignore a value
-    /// whose version is lower than the one already applied.
-    pub lock: Option<Lock>,
-    /// Re-encryption has finished: no record uses any other key.
-    pub rekeyed: Option<LogKey>,
-    /// The deadline for the next `Wake`. Replaces the previous one. `None` if nothing is due.
-    pub wake_at: Option<Millis>,
 }
 
 /// Why a node is excluded from its cluster although it still has a member certificate.
@@ -272,8 +177,8 @@ pub struct Engine {
     /// message.
     duplicate_since: Option<Millis>,
     /// Responses to other nodes, queued for the next effects.
-    replies: Vec<(Contact, AnyMessage)>,
-    immediate_responses: Vec<(Ticket, Result<AnyReply, ApiError>)>,
+    replies: Vec<(Contact, Message)>,
+    immediate_responses: Vec<(Ticket, Result<RequestReply, ApiError>)>,
     last_trust: Option<Trust>,
     is_trust_stale: bool,
     manager: Option<Manager>,
@@ -293,7 +198,7 @@ pub struct Engine {
     /// leave. Otherwise a crash in between would leave the node running its old assignments.
     pending_erases: Option<Vec<Ticket>>,
     /// Responses that wait for `Stored`.
-    pending_responses: VecDeque<(u64, Ticket, AnyReply)>,
+    pending_responses: VecDeque<(u64, Ticket, RequestReply)>,
     routing: RouteBuilder,
     /// This node's tasks that receive traffic although they are not healthy.
     lone_tasks: BTreeSet<AssignmentId>,
@@ -309,63 +214,24 @@ pub struct Engine {
 impl Engine {
     /// Processes one input and returns its effects. `now` must be monotonic, but `wall` may go
     /// backwards.
-    pub fn handle(&mut self, now: Millis, wall: WallTime, input: AnyInput) -> AnyEffects {
+    pub fn handle(&mut self, now: Millis, wall: WallTime, input: Input) -> Effects {
         let at = Moment { now, wall };
-        let mut effects = AnyEffects::default();
+        let mut effects = Effects::default();
         self.now = now;
         self.tick_raft(now);
-        match input {
-            AnyInput::Released(input) => self.handle_released(at, input, &mut effects),
-            AnyInput::Ordered(ticket, operation, caller) => {
-                self.handle_request(at, ticket, operation, &mut effects);
-                self.name_caller(ticket, caller);
-            }
-            AnyInput::Operation(ticket, operation) => {
-                self.handle_request(at, ticket, operation, &mut effects);
-            }
-            AnyInput::DiskError(error) => self.set_disk_error(error),
-            AnyInput::Machine(faults) => {
-                self.machine_faults = faults;
-                self.is_record_stale = true;
-            }
-            AnyInput::Agent(faults) => {
-                self.agent_faults = faults;
-                self.is_record_stale = true;
-            }
-            AnyInput::Lan(input) => self.floating.handle(now, input),
-            AnyInput::Copies(copies) => self.set_copies(copies),
-            AnyInput::Notes(notes) => self.set_notes(notes),
-            AnyInput::Data(data) => self.set_data(data),
-            AnyInput::FailedDisks(disks) => self.set_failed_disks(disks),
-            AnyInput::Paths(paths) => self.set_paths(paths),
-            AnyInput::Volumes(volumes) => self.set_volumes(volumes),
-            AnyInput::Received(from, message) => self.on_received(at, from, message),
-            AnyInput::Prepared(observation, ports) => {
-                if let Observation::Prepared { task, .. } = &observation {
-                    self.worker.set_exposed_ports(task, ports);
-                }
-                self.worker.observe(at, observation);
-            }
-            AnyInput::Rendered(task, status) => {
-                self.worker.set_render_status(&task, status);
-                self.wake(at);
-            }
-            AnyInput::HeldBack(task, files) => self.worker.set_held_back(&task, &files),
-            AnyInput::SetAside(task, notice) => self.worker.note_set_aside(&task, &notice),
-            AnyInput::Restart(task, reason) => self.worker.restart_task(at, &task, reason),
-            AnyInput::StopContainer(task) => self.worker.stop_container(at, &task),
-            AnyInput::StartContainer(task) => self.worker.start_container(at, &task),
-        }
+        self.dispatch(at, input, &mut effects);
         self.settle(at, &mut effects);
         effects
     }
 
-    fn handle_released(&mut self, at: Moment, input: Input, effects: &mut AnyEffects) {
+    fn dispatch(&mut self, at: Moment, input: Input, effects: &mut Effects) {
         let now = at.now;
         match input {
-            Input::Request { ticket, request } => {
-                self.handle_request(at, ticket, request.into(), effects)
-            }
+            Input::Request {
+                ticket,
+                request,
+                caller,
+            } => self.handle_request(at, ticket, request, caller, effects),
             Input::Observed(observation) => self.worker.observe(at, observation),
             Input::Stored(number) => self.on_stored(number, effects),
             Input::Wake => self.wake(at),
@@ -403,6 +269,37 @@ impl Engine {
                 self.names = names;
             }
             Input::Heard(event) => self.on_transport_event(at, event),
+            Input::DiskError(error) => self.set_disk_error(error),
+            Input::Machine(faults) => {
+                self.machine_faults = faults;
+                self.is_record_stale = true;
+            }
+            Input::Agent(faults) => {
+                self.agent_faults = faults;
+                self.is_record_stale = true;
+            }
+            Input::Lan(input) => self.floating.handle(now, input),
+            Input::Copies(copies) => self.set_copies(copies),
+            Input::Notes(notes) => self.set_notes(notes),
+            Input::Data(data) => self.set_data(data),
+            Input::FailedDisks(disks) => self.set_failed_disks(disks),
+            Input::Paths(paths) => self.set_paths(paths),
+            Input::Volumes(volumes) => self.set_volumes(volumes),
+            Input::Prepared(observation, ports) => {
+                if let Observation::Prepared { task, .. } = &observation {
+                    self.worker.set_exposed_ports(task, ports);
+                }
+                self.worker.observe(at, observation);
+            }
+            Input::Rendered(task, status) => {
+                self.worker.set_render_status(&task, status);
+                self.wake(at);
+            }
+            Input::HeldBack(task, files) => self.worker.set_held_back(&task, &files),
+            Input::SetAside(task, notice) => self.worker.note_set_aside(&task, &notice),
+            Input::Restart(task, reason) => self.worker.restart_task(at, &task, reason),
+            Input::StopContainer(task) => self.worker.stop_container(at, &task),
+            Input::StartContainer(task) => self.worker.start_container(at, &task),
         }
     }
 
@@ -507,7 +404,7 @@ impl Engine {
         }
     }
 
-    fn on_stored(&mut self, number: u64, effects: &mut AnyEffects) {
+    fn on_stored(&mut self, number: u64, effects: &mut Effects) {
         if self.raft_log.acknowledge(number)
             && let Some(manager) = &mut self.manager
         {
@@ -525,7 +422,7 @@ impl Engine {
     }
 
     /// Runs all subsystems until none makes progress, then collects their effects.
-    fn settle(&mut self, at: Moment, effects: &mut AnyEffects) {
+    fn settle(&mut self, at: Moment, effects: &mut Effects) {
         if self
             .leader_state()
             .and_then(leader::LeaderState::directory_due)
@@ -612,14 +509,14 @@ impl Engine {
         }
     }
 
-    fn flush_logs(&mut self, effects: &mut AnyEffects) {
+    fn flush_logs(&mut self, effects: &mut Effects) {
         let number = self.last_write + 1;
         if self.node_log.is_idle()
             && let Some(tickets) = self.pending_erases.take()
         {
             effects.writes.push(self.raft_log.erase(number));
             let responses = tickets.into_iter();
-            let responses = responses.map(|ticket| (number, ticket, RequestReply::Done.into()));
+            let responses = responses.map(|ticket| (number, ticket, RequestReply::Done));
             self.pending_responses.extend(responses);
         }
         if self.raft_log.is_ready()

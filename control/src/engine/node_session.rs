@@ -87,7 +87,7 @@ impl Engine {
             let node = peer.node.clone();
             let addr = peer.addr;
             let to = Contact { node, addr };
-            self.replies.push((to, message.into()));
+            self.replies.push((to, message));
         }
         if let Some(gossip) = &mut self.gossip {
             let node = peer.node.clone();
@@ -122,7 +122,7 @@ impl Engine {
     }
 
     /// Handles a message from another node.
-    pub(super) fn on_message(&mut self, at: Moment, from: Peer, message: AnyMessage) {
+    pub(super) fn on_message(&mut self, at: Moment, from: Peer, message: Message) {
         let is_inactive = self.node.is_none() || self.eviction.is_some();
         if is_inactive || self.is_removed(&from.node) {
             return;
@@ -134,16 +134,9 @@ impl Engine {
             );
             return;
         }
-        let (message, records) = match message {
-            AnyMessage::Released(message) => (message, None),
-            AnyMessage::ClusterInfo(info, records) => (Message::Bulletin(info), Some(records)),
-            AnyMessage::Report(report, storage) => {
-                return self.handle_report(at, &from, *report, Some(storage));
-            }
-        };
         let is_from_leader = matches!(
             message,
-            Message::Assign(_) | Message::Bulletin(_) | Message::Reported(_)
+            Message::Assign(_) | Message::ClusterInfo { .. } | Message::Reported(_)
         );
         if is_from_leader && !self.authorize_leader(at.now, &from.node) {
             log::debug!(
@@ -160,19 +153,16 @@ impl Engine {
                 }
             }
             Message::Assign(assign) => self.handle_assignments(at, from.node, *assign),
-            Message::Bulletin(cluster_info) => {
-                let is_accepted = self.accept_leader(at.now, cluster_info.term, &from.node);
-                if is_accepted && !self.has_newer_info(&cluster_info) {
+            Message::ClusterInfo { info, records } => {
+                let is_accepted = self.accept_leader(at.now, info.term, &from.node);
+                if is_accepted && !self.has_newer_info(&info) {
                     self.has_leader_update = true;
-                    // A bulletin without records removes none.
-                    if let Some(records) = records {
-                        self.set_node_records(records);
-                    }
-                    self.apply_cluster_info(at.now, *cluster_info, true);
+                    self.set_node_records(records);
+                    self.apply_cluster_info(at.now, *info, true);
                 }
             }
             Message::Reported(ack) => self.handle_report_ack(at, &from.node, ack),
-            Message::Report(report) => self.handle_report(at, &from, *report, None),
+            Message::Report { report, storage } => self.handle_report(at, &from, *report, storage),
             Message::Leaving => self.handle_leaving(at.now, &from.node),
             #[cfg(feature = "next")]
             Message::Next(text) => log::info!("node {} says: {text}", from.node),
@@ -262,7 +252,7 @@ impl Engine {
             // The gossip record includes the addresses that the cluster info assigns.
             self.is_record_stale = true;
         }
-        self.worker.measure(cluster_info.measured_services());
+        self.worker.measure(&cluster_info.measured);
         let cluster_info = Box::new(cluster_info);
         if !is_same && should_persist {
             let due = if before.is_some_and(|before| before.differs_in_services(&cluster_info)) {
@@ -308,7 +298,7 @@ impl Engine {
     }
 
     /// Sends pending changes to the leader, or tries the next manager if no leader is known.
-    pub(super) fn send_report(&mut self, now: Millis, effects: &mut AnyEffects) {
+    pub(super) fn send_report(&mut self, now: Millis, effects: &mut Effects) {
         let is_inactive = self.is_leader() || self.eviction.is_some();
         let Some(node) = self.node.clone().filter(|_| !is_inactive) else {
             return;
@@ -347,11 +337,9 @@ impl Engine {
             load: &|id| worker.load(id),
         };
         if let Some((leader, report)) = self.reporter.next_report(now, &facts) {
-            let message = if report.description.is_some() {
-                AnyMessage::Report(Box::new(report), self.storage.clone())
-            } else {
-                Message::Report(Box::new(report)).into()
-            };
+            let storage = report.description.is_some().then(|| self.storage.clone());
+            let report = Box::new(report);
+            let message = Message::Report { report, storage };
             self.send(&leader, message, effects);
         }
     }
@@ -396,12 +384,7 @@ impl Engine {
     }
 
     /// Sends a message to a node. Drops it if the node's address is unknown.
-    pub(super) fn send(
-        &self,
-        to: &NodeId,
-        message: impl Into<AnyMessage>,
-        effects: &mut AnyEffects,
-    ) {
+    pub(super) fn send(&self, to: &NodeId, message: Message, effects: &mut Effects) {
         let joined = || {
             let mut managers = self.member.as_ref()?.managers.iter();
             managers.find(|contact| contact.node == *to).cloned()
@@ -412,7 +395,7 @@ impl Engine {
     }
 
     /// Emits the trust configuration if it has changed.
-    pub(super) fn emit_trust(&mut self, effects: &mut AnyEffects) {
+    pub(super) fn emit_trust(&mut self, effects: &mut Effects) {
         if !std::mem::take(&mut self.is_trust_stale) {
             return;
         }

@@ -80,7 +80,7 @@ impl Engine {
         &mut self,
         at: Moment,
         tickets: impl IntoIterator<Item = Ticket>,
-        effects: &mut AnyEffects,
+        effects: &mut Effects,
     ) {
         if let Some(leader) = self.leader().filter(|_| !self.is_leader()).cloned() {
             self.send(&leader, Message::Leaving, effects);
@@ -126,7 +126,7 @@ impl Engine {
 
     /// Starts leaving. One of several managers first waits to be removed from Raft, so that the
     /// quorum does not count on its vote.
-    pub(super) fn start_leave(&mut self, at: Moment, ticket: Ticket, effects: &mut AnyEffects) {
+    pub(super) fn start_leave(&mut self, at: Moment, ticket: Ticket, effects: &mut Effects) {
         let managers = self.manager_counts();
         let is_needed = self.manager.is_some()
             && managers.total > 1
@@ -184,7 +184,7 @@ impl Engine {
     }
 
     /// Advances a pending leave. Returns true if the node has left.
-    pub(super) fn advance_leave(&mut self, at: Moment, effects: &mut AnyEffects) -> bool {
+    pub(super) fn advance_leave(&mut self, at: Moment, effects: &mut Effects) -> bool {
         let Some(leaving) = &mut self.leaving else {
             return false;
         };
@@ -225,7 +225,7 @@ impl Engine {
         &mut self,
         ticket: Ticket,
         settings: Vec<Change>,
-        effects: &mut AnyEffects,
+        effects: &mut Effects,
     ) {
         let Some(mut manager) = self.manager.take() else {
             return;
@@ -346,7 +346,7 @@ impl Engine {
 
     /// On the leader, makes one change to align the Raft membership and node addresses with the
     /// desired state. Returns true if it did.
-    pub(super) fn reconcile_members(&mut self, at: Moment, effects: &mut AnyEffects) -> bool {
+    pub(super) fn reconcile_members(&mut self, at: Moment, effects: &mut Effects) -> bool {
         let Some(manager) = &mut self.manager else {
             return false;
         };

@@ -1,6 +1,7 @@
 //! Recovers the engine from its logs at startup.
 
 use super::*;
+use crate::codec;
 use crate::error::{corrupt_log_message, upgrade_message};
 use crate::state::{self, VERSION};
 use crate::wal::encryption::{DecryptError, LogCipher, LogKeys};
@@ -68,7 +69,7 @@ impl Engine {
             node,
             member: config.member,
             is_trust_stale: cluster_info.is_some(),
-            restrictions: cluster_info.as_deref().and_then(Restrictions::decode),
+            restrictions: cluster_info.as_deref().and_then(Restrictions::of),
             node_records: NodeRecords::default(),
             floating: Default::default(),
             orphaned_since: None,
@@ -177,8 +178,8 @@ pub(super) fn recover_raft_log(
         .unzip();
     let snapshot = snapshot.flatten();
     let log = raft.iter().flat_map(Quorum::log);
-    let required = log.map(|(_, data)| state::split_marker(data).0);
-    let required = required.chain(snapshot.as_ref().map(|bytes| state::split_marker(bytes).0));
+    let required = log.map(|(_, data)| codec::split_marker(data).0);
+    let required = required.chain(snapshot.as_ref().map(|bytes| codec::split_marker(bytes).0));
     let required_version = required.max().filter(|required| *required > max_version);
     let state = match snapshot.filter(|_| required_version.is_none()) {
         None => State::default(),
@@ -298,7 +299,7 @@ fn decode_log<R: DeserializeOwned>(
                 return Err(damage("failed to decrypt a record".into()).into());
             }
         };
-        let batch: Vec<R> = postcard::from_bytes(&plaintext).map_err(|e| {
+        let batch: Vec<R> = codec::decode(&plaintext).map_err(|e| {
             damage(format!(
                 "failed to decode a record (possibly from a newer version): {e}"
             ))

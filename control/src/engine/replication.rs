@@ -5,6 +5,7 @@
 
 use super::manager::Reply;
 use super::*;
+use crate::codec::Entry;
 use crate::consensus::{
     CommittedEntry, ELECTION_TICKS, LOG_BYTES_FLOOR, Ready, SNAPSHOT_INTERVAL, TICK_MS,
 };
@@ -12,18 +13,14 @@ use crate::dispatcher::assignments::{AffectedNodes, managers};
 use crate::state::Change;
 use crate::view::events::event_for_change;
 use crate::view::history::{Commit, HistoryEvent, Witness};
-use crate::wal::writer::encode;
 use crate::wire::ManagerEntry;
 
 /// Delay before planning again after a failed proposal, in milliseconds.
 const REPLAN_DELAY_MS: u64 = 1_000;
 
-/// The payload of a Raft entry: a wall-clock time for display, and the changes.
-pub(super) type Proposal = (WallTime, Vec<Change>);
-
 impl Engine {
     /// Advances Raft, pending requests and planning. Returns true if the worker may have new work.
-    pub(super) fn run_manager(&mut self, at: Moment, effects: &mut AnyEffects) -> bool {
+    pub(super) fn run_manager(&mut self, at: Moment, effects: &mut Effects) -> bool {
         let mut has_progressed = false;
         let dirty = self.liveness.take_dirty();
         if let Some(manager) = self.manager.as_mut().filter(|_| !dirty.is_empty()) {
@@ -55,7 +52,7 @@ impl Engine {
     }
 
     /// Emits events for nodes that went down or came back, and for leader changes.
-    fn emit_node_events(&mut self, at: Moment, effects: &mut AnyEffects) {
+    fn emit_node_events(&mut self, at: Moment, effects: &mut Effects) {
         let leader = self.manager.as_ref().and_then(|_| self.leader()).cloned();
         let Some(manager) = &mut self.manager else {
             return;
@@ -72,7 +69,7 @@ impl Engine {
     }
 
     /// Performs the next piece of manager work. Returns false if nothing can be done now.
-    fn advance(&mut self, at: Moment, effects: &mut AnyEffects) -> bool {
+    fn advance(&mut self, at: Moment, effects: &mut Effects) -> bool {
         let Some(manager) = &mut self.manager else {
             return false;
         };
@@ -123,7 +120,7 @@ impl Engine {
         self.process_next_request(at, effects)
     }
 
-    fn handle_ready(&mut self, at: Moment, ready: Ready, effects: &mut AnyEffects) {
+    fn handle_ready(&mut self, at: Moment, ready: Ready, effects: &mut Effects) {
         let Some(manager) = &mut self.manager else {
             return;
         };
@@ -261,18 +258,21 @@ impl Engine {
         &mut self,
         committed: CommittedEntry,
         affected: &mut AffectedNodes,
-        effects: &mut AnyEffects,
+        effects: &mut Effects,
     ) {
         let own = committed.proposal;
         let index = committed.index;
         if self.required_log_version.is_some() {
             return;
         }
-        let ((wall, changes), caller) =
-            match super::log_version::decode_entry(&committed.data, self.max_log_version) {
-                Ok(proposal) => proposal,
-                Err(required) => return self.suspend_for_upgrade(required),
-            };
+        let Entry {
+            time: wall,
+            changes,
+            caller,
+        } = match super::log_version::decode_entry(&committed.data, self.max_log_version) {
+            Ok(entry) => entry,
+            Err(required) => return self.suspend_for_upgrade(required),
+        };
         let manager = self.manager.as_ref();
         let is_new = manager.is_some_and(|it| !it.raft.was_found(index));
         if is_new {
@@ -330,19 +330,19 @@ impl Engine {
         at: Moment,
         changes: Vec<Change>,
         reply: Reply,
-        effects: &mut AnyEffects,
+        effects: &mut Effects,
     ) {
         self.propose_for("", at, changes, reply, effects);
     }
 
-    /// The caller's name follows the proposal in its entry, where released managers ignore it.
+    /// Proposes changes that `caller` has ordered.
     pub(super) fn propose_for(
         &mut self,
         caller: &str,
         at: Moment,
         mut changes: Vec<Change>,
         reply: Reply,
-        effects: &mut AnyEffects,
+        effects: &mut Effects,
     ) {
         // Users, autopilot, joins and restores all demote managers, and each passes here.
         changes.extend(crate::state::key_holders::follow(&self.state, &changes));
@@ -365,12 +365,12 @@ impl Engine {
         let Some(manager) = &mut self.manager else {
             return;
         };
-        let proposal: Proposal = (at.wall, changes);
-        let mut entry = crate::state::add_marker(required, encode(&proposal));
-        if !caller.is_empty() {
-            entry.extend(encode(&caller));
-        }
-        match manager.raft.propose(entry) {
+        let entry = Entry {
+            time: at.wall,
+            changes,
+            caller,
+        };
+        match manager.raft.propose(entry.to_bytes(required)) {
             Ok(number) => manager.proposal = Some((number, reply)),
             Err(e) => {
                 // Delay planning. An immediate retry would fail again, in a busy loop.
@@ -388,7 +388,7 @@ impl Engine {
     }
 }
 
-fn emit_events(commit: &Commit<'_>, changes: &[Change], effects: &mut AnyEffects) {
+fn emit_events(commit: &Commit<'_>, changes: &[Change], effects: &mut Effects) {
     for change in changes {
         let event = event_for_change(commit.before, change, commit.time);
         effects.events.extend(event);
@@ -402,6 +402,6 @@ mod compat {
 
     #[test]
     fn reads_format_1() {
-        skep_compat::postcard::<Proposal>("raft-proposal");
+        skep_compat::postcard::<(WallTime, Vec<Change>)>("raft-proposal");
     }
 }

@@ -68,7 +68,7 @@ impl Engine {
     /// On the leader, adds the nodes that joined after the backup as workers. They would otherwise
     /// run tasks that no manager knows, with addresses that it gives to others. Returns true if it
     /// proposed a change.
-    pub(super) fn readmit_members(&mut self, at: Moment, effects: &mut AnyEffects) -> bool {
+    pub(super) fn readmit_members(&mut self, at: Moment, effects: &mut Effects) -> bool {
         let leader = self
             .leader_state()
             .filter(|_| self.state.may_lack_members());

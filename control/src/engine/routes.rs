@@ -32,7 +32,7 @@ fn nodes_pause_ms(members: usize, spread_factor: u64, slowdown: u64) -> u64 {
 }
 
 impl Engine {
-    pub(super) fn update_routes(&mut self, now: Millis, effects: &mut AnyEffects) {
+    pub(super) fn update_routes(&mut self, now: Millis, effects: &mut Effects) {
         let is_throttled = now < self.routes_throttled_until && !self.has_releasable_steps();
         let has_waited = self.waiting.peer_wait_until.is_some();
         if self.stale_routes.is_empty() || is_throttled || self.should_wait_for_peers(now) {

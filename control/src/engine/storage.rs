@@ -118,7 +118,7 @@ impl LeaderState {
         evidence: crate::stack::Evidence<'_>,
         request: StackRequest,
         is_disk_low: &dyn Fn(&NodeId) -> bool,
-    ) -> Result<Accepted<AnyReply>, ApiError> {
+    ) -> Result<Accepted, ApiError> {
         let input = self.plan_input(&context);
         let deploy = match &request {
             StackRequest::Deploy(deploy) => Some(deploy.clone()),
@@ -132,7 +132,7 @@ impl LeaderState {
             return Err(ApiError::conflict(reason));
         }
         if let Some(deploy) = deploy
-            && let AnyReply::Stack(report) = &mut accepted.reply
+            && let RequestReply::Stack(report) = &mut accepted.reply
         {
             plan::add_release_warnings(input, &deploy, report, is_disk_low);
         }
@@ -146,7 +146,7 @@ impl LeaderState {
         mut context: Context<'_>,
         evidence: crate::stack::Evidence<'_>,
         request: &replication::RestoreRequest,
-    ) -> Result<Accepted<AnyReply>, ApiError> {
+    ) -> Result<Accepted, ApiError> {
         let input = self.plan_input(&context);
         let (id, changes) = plan::order_restore(input, context.random, request)?;
         let mut report = Box::default();
@@ -156,13 +156,13 @@ impl LeaderState {
                 revision: Some(step.to),
             };
             let accepted = crate::stack::evaluate(&mut context, evidence, rollback)?;
-            if let AnyReply::Stack(rolled_back) = accepted.reply {
+            if let RequestReply::Stack(rolled_back) = accepted.reply {
                 report = rolled_back;
             }
         }
         Ok(Accepted {
             changes,
-            reply: AnyReply::Restoring(id, report),
+            reply: RequestReply::Restoring(id, report),
         })
     }
 
@@ -171,12 +171,12 @@ impl LeaderState {
         &self,
         context: Context<'_>,
         request: &VolumeRequest,
-    ) -> Result<Accepted<AnyReply>, ApiError> {
+    ) -> Result<Accepted, ApiError> {
         let input = self.plan_input(&context);
         let (changes, reply) = plan::evaluate_volume_request(input, context.random, request)?;
         Ok(Accepted {
             changes,
-            reply: AnyReply::Volume(reply),
+            reply: RequestReply::Volume(reply),
         })
     }
 

@@ -70,7 +70,7 @@ impl crate::view::OwnTasks for Engine {
 
 impl Engine {
     /// Collects the worker's records, steps and status changes. Returns true if anything changed.
-    pub(super) fn collect_worker_output(&mut self, effects: &mut AnyEffects) -> bool {
+    pub(super) fn collect_worker_output(&mut self, effects: &mut Effects) -> bool {
         let out = self.worker.take();
         let has_changed = !out.changed.is_empty() || !out.records.is_empty();
         let ended: BTreeSet<AssignmentId> = out
@@ -137,7 +137,7 @@ impl Engine {
     }
 
     /// Publishes a local assignment's state to the reporter, the planner and the view.
-    fn publish_status(&mut self, id: AssignmentId, effects: &mut AnyEffects) {
+    fn publish_status(&mut self, id: AssignmentId, effects: &mut Effects) {
         self.reporter.mark_observed(&id);
         if let Some(leader) = self
             .manager
@@ -171,7 +171,7 @@ impl Engine {
     }
 
     /// Moves the steps whose records are durable into `effects`.
-    pub(super) fn release_steps(&mut self, effects: &mut AnyEffects) {
+    pub(super) fn release_steps(&mut self, effects: &mut Effects) {
         let done = self.waiting.completed_writes;
         while let Some((_, step)) = self.waiting.steps.pop_front_if(|(write, _)| *write <= done) {
             effects.steps.push(step);

@@ -15,7 +15,7 @@ pub(super) struct UnresolvedProposal {
     pub(super) number: u64,
     term: u64,
     pub(super) ticket: Ticket,
-    pub(super) response: AnyReply,
+    pub(super) response: RequestReply,
     /// When its leader stepped down, and when it times out.
     since: Millis,
     pub(super) deadline: Millis,
@@ -39,12 +39,7 @@ impl Manager {
     /// Refuses the requests whose entries were overwritten or have timed out. To be
     /// called when all committed entries are applied. `wait_ms` is the timeout, which
     /// grows when links turn out to stall.
-    pub(super) fn expire_unresolved(
-        &mut self,
-        now: Millis,
-        wait_ms: u64,
-        effects: &mut AnyEffects,
-    ) {
+    pub(super) fn expire_unresolved(&mut self, now: Millis, wait_ms: u64, effects: &mut Effects) {
         for proposal in &mut self.unresolved {
             proposal.deadline = proposal.since.plus(wait_ms);
         }
@@ -64,7 +59,7 @@ impl Manager {
 
     /// Fails all unresolved proposals and the pending one, because a snapshot has replaced the
     /// entries that would show their outcome.
-    pub(super) fn abandon_unresolved(&mut self, effects: &mut AnyEffects) {
+    pub(super) fn abandon_unresolved(&mut self, effects: &mut Effects) {
         self.park_proposal(0, Millis(0));
         for expired in self.unresolved.drain(..) {
             let error = ApiError::unavailable(OUTCOME_UNKNOWN);

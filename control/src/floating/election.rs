@@ -205,7 +205,7 @@ impl Election {
             stations: self.survey.stations.clone(),
             targets: targets.collect(),
         };
-        postcard::to_vec(&claims).unwrap_or_default()
+        crate::codec::encode(&claims)
     }
 
     pub(crate) fn advance(&mut self, now: Millis, gossip: &mut Gossip, local: &Local<'_>) {

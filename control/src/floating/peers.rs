@@ -51,7 +51,7 @@ impl Peers {
             .floating_claims()
             .filter(|it| it.len() <= CLAIMS_BYTES_MAX);
         let mut claims: Claims = bytes
-            .and_then(|it| postcard::from_bytes(it).ok())
+            .and_then(|it| crate::codec::decode(it).ok())
             .unwrap_or_default();
         if claims.stations.is_empty() {
             // Its agent is starting, and its kernel may still answer.

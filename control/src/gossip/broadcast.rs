@@ -6,9 +6,11 @@
 
 use super::drop_counters::DropReason;
 use super::message::{GossipMessage, MESSAGE_TARGET_BYTES};
-use super::record::{Addenda, Body, Delta, MergeOutcome, PartKey, Record, Stamp, changed_keys};
+use super::record::{Delta, MergeOutcome, Record, Stamp, changed_keys};
 use super::{Gossip, NODES_MAX};
+use crate::codec::gossip_parts::PartKey;
 use crate::model::{Millis, NodeId};
+use crate::wire::Body;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Minimum interval between publications of this node's record, in ms.
@@ -45,7 +47,6 @@ pub(super) struct Broadcaster {
     epoch: u64,
     /// The published body of this node's record.
     published: Body,
-    addenda: Addenda,
     /// The body to publish next.
     staged: Option<Body>,
     publish_at: Option<Millis>,
@@ -66,7 +67,6 @@ impl Broadcaster {
         Self {
             epoch: u64::from(epoch) << 32 | u64::from(boot_id),
             published: Body::default(),
-            addenda: Addenda::default(),
             staged: None,
             publish_at: None,
             published_at: None,
@@ -111,18 +111,15 @@ impl Gossip {
         self.process_swim_output(now);
     }
 
-    /// Sets the rest of this node's record. Call it before [`Gossip::set_own`], which may publish.
-    pub(crate) fn set_addenda(&mut self, now: Millis, addenda: Addenda) {
-        if self.broadcaster.addenda != addenda && !self.has_left {
-            self.broadcaster.addenda = addenda;
-            self.schedule_publish(now);
-        }
-    }
-
-    /// Sets [`Addenda::floating_claims`] alone.
-    pub(crate) fn set_floating_claims(&mut self, now: Millis, claims: Vec<u8>) {
-        if self.broadcaster.addenda.floating_claims != claims && !self.has_left {
-            self.broadcaster.addenda.floating_claims = claims;
+    /// Sets [`Body::floating_claims`] alone.
+    pub(crate) fn set_floating_claims(&mut self, now: Millis, floating_claims: Vec<u8>) {
+        let staged = self.broadcaster.staged.as_ref();
+        let latest = staged.unwrap_or(&self.broadcaster.published);
+        if latest.floating_claims != floating_claims && !self.has_left {
+            self.broadcaster.staged = Some(Body {
+                floating_claims,
+                ..latest.clone()
+            });
             self.schedule_publish(now);
         }
     }
@@ -316,13 +313,7 @@ impl Gossip {
         let epoch = self.broadcaster.epoch;
         let is_new_epoch = local.is_none() || last.epoch != epoch;
         let version = if is_new_epoch { 1 } else { last.version + 1 };
-        let record = Record::sign(
-            &*self.keys,
-            &self.me,
-            Stamp { epoch, version },
-            body,
-            &self.broadcaster.addenda,
-        );
+        let record = Record::sign(&*self.keys, &self.me, Stamp { epoch, version }, body);
         let keys = match local {
             Some(local) => changed_keys(&local.parts(), &record.parts()),
             None => Vec::new(),

@@ -64,14 +64,14 @@ pub(super) enum GossipMessage {
 
 impl GossipMessage {
     pub(super) fn encode(&self) -> Vec<u8> {
-        postcard::to_vec(self).unwrap_or_default()
+        crate::codec::encode(self)
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         if bytes.len() > MESSAGE_MAX {
             return None;
         }
-        postcard::from_bytes(bytes).ok()
+        crate::codec::decode(bytes).ok()
     }
 }
 
@@ -94,7 +94,7 @@ mod tests {
             (GossipMessage::Superseded(identity), Channel::Gossip),
         ] {
             let message = Message::Gossip(gossip.encode());
-            assert_eq!(message.lane(), channel, "{gossip:?}");
+            assert_eq!(message.channel(), channel, "{gossip:?}");
             assert!(
                 Channel::Gossip.carries(&message),
                 "as older versions send it"

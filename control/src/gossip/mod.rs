@@ -30,13 +30,14 @@ mod suspicion;
 mod swim;
 mod swim_codec;
 
+pub use crate::wire::{Body, Condition, Endpoint, IMAGES_MAX, Images, Load};
 pub use duplicate_id::DuplicateNode;
 pub use nat::NatMapping;
 pub(crate) use pace::MEMBERS_MIN as OVERLOAD_MEMBERS_MIN;
-pub(crate) use record::Addenda;
-pub use record::{Body, Condition, Endpoint, IMAGES_MAX, Images, Keys, Load, Record, Stamp};
+pub use record::{Keys, Record, Stamp};
 pub(crate) use swim::PROBE_MS;
 
+use crate::codec::gossip_parts;
 use crate::model::{Millis, NodeId};
 use crate::random::Random;
 use crate::wire::Contact;
@@ -399,21 +400,22 @@ impl Gossip {
 
     /// Returns the newest Raft log format version that a node announces it can read.
     pub fn reads(&self, node: &NodeId) -> u16 {
-        self.record(node)
-            .map_or(0, |record| record.numeric_part(record::MAX_LOG_VERSION))
+        self.record(node).map_or(0, |record| {
+            record.numeric_part(gossip_parts::MAX_LOG_VERSION)
+        })
     }
 
     /// Returns the log format version that a manager needs but cannot read, or 0.
     pub fn lacks(&self, node: &NodeId) -> u16 {
         self.record(node).map_or(0, |record| {
-            record.numeric_part(record::REQUIRED_LOG_VERSION)
+            record.numeric_part(gossip_parts::REQUIRED_LOG_VERSION)
         })
     }
 
     /// Returns true if the node has announced that its agent is restarting.
     pub fn is_back_soon(&self, node: &NodeId) -> bool {
         self.record(node)
-            .is_some_and(|record| record.part(record::RESTARTING).is_some())
+            .is_some_and(|record| record.part(gossip_parts::RESTARTING).is_some())
     }
 
     pub fn records(&self) -> impl Iterator<Item = (&NodeId, &Record)> {

@@ -8,10 +8,12 @@
 //! Every node stores all records. They are kept as the signed bytes, a tenth of the decoded size,
 //! and decoded on demand.
 
+use crate::codec::gossip_parts::*;
+use crate::codec::{decode, encode};
 use crate::model::*;
+use crate::wire::{Body, Images};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::collections::BTreeSet;
 
 /// Signs this node's record and verifies those of other nodes.
 pub trait Keys: Send {
@@ -23,299 +25,10 @@ pub trait Keys: Send {
     fn verify(&self, node: &NodeId, public: &[u8], bytes: &[u8], signature: &[u8]) -> bool;
 }
 
-/// A task of a service, as reported by its node.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Endpoint {
-    pub service: ServiceId,
-    pub slot: u64,
-    /// The attempt number. Together with the assignment it determines the task ID.
-    pub attempt: u32,
-    pub state: TaskState,
-    pub health: Health,
-    pub container: ContainerId,
-    pub addresses: Vec<Address>,
-    /// The task may receive traffic: it is desired, and either healthy or its service's only one.
-    pub serves: bool,
-}
-
-impl Endpoint {
-    /// Returns the ID of this endpoint's task.
-    pub fn task(&self, assignment: &AssignmentId) -> TaskId {
-        TaskId::of(assignment, self.attempt)
-    }
-}
-
-/// A node's load, in sixteenths of its capacity. A new value is published only when it differs by
-/// [`Load::STEP`], so that an idle node sends no updates.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Load {
-    /// Exceeds 16 when there are more runnable processes than CPUs.
-    pub cpu: u8,
-    pub memory: u8,
-}
-
-impl Load {
-    /// The smallest change worth publishing, in sixteenths.
-    pub const STEP: u8 = 2;
-
-    /// Returns true if `next` differs enough from the published `self` to be published.
-    pub fn is_news(self, next: Self) -> bool {
-        self.cpu.abs_diff(next.cpu) >= Self::STEP || self.memory.abs_diff(next.memory) >= Self::STEP
-    }
-}
-
-/// The images on a node, identified by their manifest and index digests. Other nodes use this to
-/// find a peer that has an image.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Images {
-    pub count: u32,
-    /// The first eight bytes of each digest, sorted. At most [`IMAGES_MAX`].
-    pub ids: Vec<u64>,
-}
-
-/// Maximum number of digests in a record, at eight bytes each. Further ones are only counted.
-pub const IMAGES_MAX: usize = 128;
-
-impl Images {
-    /// Builds the list from digest prefixes in any order.
-    pub fn of(ids: impl IntoIterator<Item = u64>) -> Self {
-        let all: BTreeSet<u64> = ids.into_iter().collect();
-        Self {
-            count: u32::try_from(all.len()).unwrap_or(u32::MAX),
-            ids: all.into_iter().take(IMAGES_MAX).collect(),
-        }
-    }
-}
-
-/// A node's condition, which its agent measures periodically.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Condition {
-    pub load: Load,
-    pub images: Images,
-    /// The address for container traffic between nodes. `None` means the node's own address.
-    pub data_path: Option<IpAddr>,
-    /// The kernel lacks VXLAN or may not use it, so overlay frames are tunneled in datagrams
-    /// between nodes.
-    pub lacks_vxlan: bool,
-    /// The MTU of the data path's link, or of the path to all other nodes, in bytes. `None` if
-    /// unknown or not reported.
-    pub link_mtu: Option<u32>,
-    /// The ports that host processes listen on, sorted.
-    pub listeners: Vec<Listener>,
-}
-
-/// The decoded contents of a node's record.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Body {
-    /// Platform, resources and engine labels.
-    pub description: NodeDescription,
-    pub condition: Condition,
-    pub endpoints: BTreeMap<AssignmentId, Endpoint>,
-    /// The node's own addresses on the cluster's networks.
-    pub addresses: Vec<Address>,
-    /// The DNS names of its running standalone containers on the cluster's networks.
-    pub names: Vec<ContainerNames>,
-    /// The newest Raft log format version that the node reads. 0 means unreported, which implies
-    /// the first version.
-    pub reads: u16,
-    /// The format version that this manager's log requires but that it cannot read, or 0.
-    pub lacks: u16,
-    /// The agent is restarting, and its containers keep running.
-    pub is_back_soon: bool,
-}
-
-/// The contents of a record that the released [`Body`] has no field for.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Addenda {
-    /// The managers that the node vouches for, for workers that were away.
-    pub(crate) managers: Vec<NodeId>,
-    /// The ports that tasks' images expose. They follow the [`Endpoint`] in its part, where
-    /// format 1 ignores them, and so cost a task three bytes.
-    pub(crate) exposed_ports: BTreeMap<AssignmentId, Vec<u16>>,
-    /// The leader's stamp of the catalogue's listing, if the swarm has a catalogue config.
-    pub(crate) listing_stamp: Option<u64>,
-    pub(crate) machine_faults: health::MachineFaults,
-    pub(crate) agent_faults: health::AgentFaults,
-    /// The node's encoded claims to floating addresses and mDNS names. Empty if there are none.
-    pub(crate) floating_claims: Vec<u8>,
-    /// Some of the nodes that are up, and that this node cannot reach.
-    pub(crate) out_of_reach: Vec<NodeId>,
-    /// The node's binary is not on trial. 0.5.0 never says so.
-    pub(crate) is_past_trial: bool,
-}
-
-impl Addenda {
-    fn add_to(&self, parts: &mut Parts) {
-        let mut put = |kind, bytes: Result<Vec<u8>, _>| {
-            parts.insert(
-                PartKey {
-                    kind,
-                    id: String::new(),
-                },
-                bytes.unwrap_or_default(),
-            );
-        };
-        if !self.managers.is_empty() {
-            put(MANAGERS, postcard::to_vec(&self.managers));
-        }
-        if self.machine_faults != health::MachineFaults::default() {
-            put(MACHINE_FAULTS, postcard::to_vec(&self.machine_faults));
-        }
-        if !self.agent_faults.is_empty() {
-            put(AGENT_FAULTS, postcard::to_vec(&self.agent_faults));
-        }
-        if let Some(stamp) = self.listing_stamp {
-            put(LISTING_STAMP, postcard::to_vec(&stamp));
-        }
-        if !self.floating_claims.is_empty() {
-            put(FLOATING_CLAIMS, Ok(self.floating_claims.clone()));
-        }
-        if !self.out_of_reach.is_empty() {
-            put(OUT_OF_REACH, postcard::to_vec(&self.out_of_reach));
-        }
-        if self.is_past_trial {
-            put(PAST_TRIAL, Ok(Vec::new()));
-        }
-        for (id, ports) in &self.exposed_ports {
-            if let Some(part) = parts.get_mut(&PartKey {
-                kind: ENDPOINT,
-                id: id.to_string(),
-            }) {
-                part.extend(postcard::to_vec(ports).unwrap_or_default());
-            }
-        }
-    }
-}
-
-/// Identifies a part by its kind and by an ID within that kind.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct PartKey {
-    kind: u8,
-    id: String,
-}
-
-/// The kinds of parts. Add a new kind for new data, and never change an existing one.
-const DESCRIPTION: u8 = 0;
-const LOAD: u8 = 1;
-const ENDPOINT: u8 = 2;
-const IMAGES: u8 = 3;
-const DATA_PATH: u8 = 4;
-const ADDRESSES: u8 = 5;
-const LACKS_VXLAN: u8 = 6;
-const NAMES: u8 = 7;
-pub(super) const MAX_LOG_VERSION: u8 = 10;
-pub(super) const REQUIRED_LOG_VERSION: u8 = 11;
-pub(super) const RESTARTING: u8 = 12;
-const LINK_MTU: u8 = 13;
-const LISTENERS: u8 = 14;
-const MANAGERS: u8 = 15;
-const LISTING_STAMP: u8 = 16;
-const FLOATING_CLAIMS: u8 = 20;
-const MACHINE_FAULTS: u8 = 21;
-const OUT_OF_REACH: u8 = 22;
-const AGENT_FAULTS: u8 = 23;
-const PAST_TRIAL: u8 = 24;
-#[cfg(feature = "next")]
-const NEXT: u8 = 200;
-
-/// The parts of a body, each encoded with postcard.
-pub(super) type Parts = BTreeMap<PartKey, Vec<u8>>;
-
 /// Maximum number of parts in a record. A node runs a few hundred tasks at most.
 const PARTS_MAX: usize = 4096;
 /// Maximum total size of a record's parts, in bytes.
 const BYTES_MAX: usize = 512 << 10;
-
-impl Body {
-    pub(super) fn parts(&self) -> Parts {
-        let mut parts = Parts::new();
-        let mut put = |kind, id: &str, bytes: Result<Vec<u8>, _>| {
-            if let Ok(bytes) = bytes {
-                parts.insert(
-                    PartKey {
-                        kind,
-                        id: id.to_owned(),
-                    },
-                    bytes,
-                );
-            }
-        };
-        put(DESCRIPTION, "", postcard::to_vec(&self.description));
-        let condition = &self.condition;
-        put(LOAD, "", postcard::to_vec(&condition.load));
-        put(IMAGES, "", postcard::to_vec(&condition.images));
-        if let Some(ip) = condition.data_path {
-            put(DATA_PATH, "", postcard::to_vec(&ip));
-        }
-        if condition.lacks_vxlan {
-            put(LACKS_VXLAN, "", Ok(Vec::new()));
-        }
-        if let Some(mtu) = condition.link_mtu {
-            put(LINK_MTU, "", postcard::to_vec(&mtu));
-        }
-        if !condition.listeners.is_empty() {
-            put(LISTENERS, "", postcard::to_vec(&condition.listeners));
-        }
-        if !self.addresses.is_empty() {
-            put(ADDRESSES, "", postcard::to_vec(&self.addresses));
-        }
-        for it in &self.names {
-            let id = format!("{} {}", it.network, it.container);
-            put(NAMES, &id, postcard::to_vec(it));
-        }
-        for (kind, version) in [
-            (MAX_LOG_VERSION, self.reads),
-            (REQUIRED_LOG_VERSION, self.lacks),
-        ] {
-            if version != 0 {
-                put(kind, "", postcard::to_vec(&version));
-            }
-        }
-        if self.is_back_soon {
-            put(RESTARTING, "", Ok(Vec::new()));
-        }
-        #[cfg(feature = "next")]
-        put(NEXT, "", postcard::to_vec("of the next version"));
-        for (id, endpoint) in &self.endpoints {
-            put(ENDPOINT, id.as_str(), postcard::to_vec(endpoint));
-        }
-        parts
-    }
-
-    /// Decodes the parts that this build understands, and skips unknown or undecodable ones.
-    fn decode(parts: PartsView<'_>) -> Self {
-        let mut body = Self::default();
-        for ((kind, id), bytes) in parts {
-            match kind {
-                DESCRIPTION => body.description = decode_part(bytes).unwrap_or_default(),
-                LOAD => body.condition.load = decode_part(bytes).unwrap_or_default(),
-                IMAGES => body.condition.images = decode_part(bytes).unwrap_or_default(),
-                DATA_PATH => body.condition.data_path = decode_part(bytes),
-                LACKS_VXLAN => body.condition.lacks_vxlan = true,
-                LINK_MTU => body.condition.link_mtu = decode_part(bytes),
-                LISTENERS => body.condition.listeners = decode_part(bytes).unwrap_or_default(),
-                ADDRESSES => body.addresses = decode_part(bytes).unwrap_or_default(),
-                NAMES => body.names.extend(decode_part::<ContainerNames>(bytes)),
-                RESTARTING => body.is_back_soon = true,
-                MAX_LOG_VERSION => body.reads = decode_part(bytes).unwrap_or_default(),
-                REQUIRED_LOG_VERSION => body.lacks = decode_part(bytes).unwrap_or_default(),
-                ENDPOINT => {
-                    if let Some(endpoint) = decode_part(bytes) {
-                        body.endpoints.insert(id.into(), endpoint);
-                    }
-                }
-                _ => {}
-            }
-        }
-        body
-    }
-}
-
-fn decode_part<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
-    postcard::take_from_bytes(bytes)
-        .ok()
-        .map(|(value, _)| value)
-}
 
 /// The version of a record.
 #[derive(
@@ -338,9 +51,6 @@ pub struct Record {
     public_key: Box<[u8]>,
     pub(super) signature: Box<[u8]>,
 }
-
-/// A borrowed view of the [`Parts`] in a record.
-type PartsView<'a> = Vec<((u8, &'a str), &'a [u8])>;
 
 /// An update to a record. Applying it to any version from `base_version` on yields the same record,
 /// which the signature confirms.
@@ -371,16 +81,8 @@ pub(super) enum MergeOutcome {
 }
 
 impl Record {
-    pub(super) fn sign(
-        keys: &dyn Keys,
-        node: &NodeId,
-        stamp: Stamp,
-        body: &Body,
-        addenda: &Addenda,
-    ) -> Self {
-        let mut parts = body.parts();
-        addenda.add_to(&mut parts);
-        let parts = encode_parts(&parts);
+    pub(super) fn sign(keys: &dyn Keys, node: &NodeId, stamp: Stamp, body: &Body) -> Self {
+        let parts = encode_parts(&encode_body(body));
         Self {
             stamp,
             public_key: keys.public().into(),
@@ -391,7 +93,7 @@ impl Record {
 
     /// Decodes the record. The result is not cached.
     pub fn body(&self) -> Body {
-        Body::decode(self.parts_view())
+        decode_body(self.parts_view())
     }
 
     /// Decodes a numeric part. Returns 0 if it is absent.
@@ -432,14 +134,14 @@ impl Record {
             .unwrap_or_default()
     }
 
-    /// Returns [`Addenda::out_of_reach`].
+    /// Returns [`Body::out_of_reach`].
     pub(crate) fn out_of_reach(&self) -> Vec<NodeId> {
         self.part(OUT_OF_REACH)
             .and_then(decode_part)
             .unwrap_or_default()
     }
 
-    /// Returns [`Addenda::is_past_trial`].
+    /// Returns [`Body::is_past_trial`].
     pub(crate) fn is_past_trial(&self) -> bool {
         self.part(PAST_TRIAL).is_some()
     }
@@ -450,25 +152,14 @@ impl Record {
         images.count as usize > images.ids.len()
     }
 
-    /// Returns [`Addenda::listing_stamp`].
+    /// Returns [`Body::listing_stamp`].
     pub(crate) fn listing_stamp(&self) -> Option<u64> {
         self.part(LISTING_STAMP).and_then(decode_part)
     }
 
-    /// Returns [`Addenda::floating_claims`].
+    /// Returns [`Body::floating_claims`].
     pub(crate) fn floating_claims(&self) -> Option<&[u8]> {
         self.part(FLOATING_CLAIMS)
-    }
-
-    /// Returns [`Addenda::exposed_ports`].
-    pub(crate) fn exposed_ports(&self) -> BTreeMap<AssignmentId, Vec<u16>> {
-        let view = self.parts_view().into_iter();
-        let tasks = view.filter(|((kind, _), _)| *kind == ENDPOINT);
-        let ports = tasks.filter_map(|((_, id), part)| {
-            let (_, ports) = decode_part::<(Endpoint, _)>(part)?;
-            Some((id.into(), ports))
-        });
-        ports.collect()
     }
 
     /// Returns true if the record lists an image with this digest prefix.
@@ -511,7 +202,7 @@ impl Record {
 
     fn parts_view(&self) -> PartsView<'_> {
         // Cannot fail, because `encode_parts` produced these bytes.
-        postcard::from_bytes(&self.parts).unwrap_or_default()
+        decode(&self.parts).unwrap_or_default()
     }
 
     /// Returns a delta that contains the entire record.
@@ -608,13 +299,17 @@ pub(super) fn changed_keys(old: &Parts, new: &Parts) -> Vec<PartKey> {
     changed.chain(gone).collect()
 }
 
+fn decode_part<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
+    decode(bytes).ok()
+}
+
 fn encode_parts(parts: &Parts) -> Box<[u8]> {
-    postcard::to_vec(parts).unwrap_or_default().into()
+    encode(parts).into()
 }
 
 /// Returns the bytes that the owner signs. `parts` comes from [`encode_parts`].
 fn signing_bytes(node: &NodeId, stamp: Stamp, parts: &[u8]) -> Vec<u8> {
-    let mut bytes = postcard::to_vec(&("skep record 1", node, stamp)).unwrap_or_default();
+    let mut bytes = encode(&("skep record 1", node, stamp));
     bytes.extend_from_slice(parts);
     bytes
 }
@@ -622,32 +317,6 @@ fn signing_bytes(node: &NodeId, stamp: Stamp, parts: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn addenda_leave_the_body_as_format_1_reads_it() {
-        let body = Body {
-            endpoints: ["a1", "a2"]
-                .map(|id| (id.into(), Endpoint::default()))
-                .into(),
-            ..Body::default()
-        };
-        let addenda = Addenda {
-            exposed_ports: [("a1".into(), vec![80, 443])].into(),
-            listing_stamp: Some(7),
-            ..Addenda::default()
-        };
-        let mut parts = body.parts();
-        addenda.add_to(&mut parts);
-        let record = Record {
-            stamp: Stamp::default(),
-            parts: encode_parts(&parts),
-            public_key: Box::default(),
-            signature: Box::default(),
-        };
-        assert_eq!(record.body(), body);
-        assert_eq!(record.exposed_ports(), addenda.exposed_ports);
-        assert_eq!(record.listing_stamp(), Some(7));
-    }
 
     #[test]
     fn tasks_include_endpoints_that_cannot_be_decoded() {
@@ -672,6 +341,7 @@ mod tests {
 #[cfg(test)]
 mod compat {
     use super::*;
+    use crate::wire::{Condition, Endpoint, Load};
 
     #[test]
     fn reads_format_1() {
@@ -703,6 +373,7 @@ mod compat {
             container: "c1".into(),
             addresses: vec![address.clone()],
             serves: true,
+            exposed_ports: Vec::new(),
         };
         let body = Body {
             description: NodeDescription {
@@ -734,8 +405,9 @@ mod compat {
             reads: 7,
             lacks: 8,
             is_back_soon: true,
+            ..Body::default()
         };
-        let parts = encode_parts(&body.parts());
+        let parts = encode_parts(&encode_body(&body));
         let stamp = Stamp {
             epoch: 9,
             version: 10,
@@ -744,6 +416,6 @@ mod compat {
             "gossip-signed-record",
             &signing_bytes(&"n1".into(), stamp, &parts),
         );
-        assert_eq!(Body::decode(postcard::from_bytes(&parts).unwrap()), body);
+        assert_eq!(decode_body(decode(&parts).unwrap()), body);
     }
 }

@@ -40,7 +40,7 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for PostcardCodec {
 
 /// Writes all of the value, or nothing.
 fn encode(value: &impl Serialize, mut to: impl BufMut) -> Result<(), CodecError> {
-    let bytes = postcard::to_vec(value).map_err(|_| CodecError::Malformed)?;
+    let bytes = crate::codec::encode(value);
     if bytes.len() > to.remaining_mut() {
         return Err(CodecError::DoesNotFit);
     }
@@ -51,7 +51,7 @@ fn encode(value: &impl Serialize, mut to: impl BufMut) -> Result<(), CodecError>
 /// A datagram is one slice, so its first chunk is all of it.
 fn decode<T: DeserializeOwned>(mut from: impl Buf) -> Result<T, CodecError> {
     let bytes = from.chunk();
-    let (value, rest) = postcard::take_from_bytes(bytes).map_err(|_| CodecError::Malformed)?;
+    let (value, rest) = crate::codec::split(bytes).map_err(|_| CodecError::Malformed)?;
     let length = bytes.len() - rest.len();
     from.advance(length);
     Ok(value)

@@ -8,7 +8,7 @@ use crate::model::access_key::{AccessKey, AccessRequest, CaLineage, Role, check_
 /// Number of CA rotations that a client may miss.
 const ROTATIONS_MAX: usize = 16;
 
-pub(super) fn evaluate(state: &State, request: AccessRequest) -> Outcome<AnyReply> {
+pub(super) fn evaluate(state: &State, request: AccessRequest) -> Outcome {
     let change = match request {
         AccessRequest::Create(key) => create(state, key)?,
         AccessRequest::Remove { name, force } => remove(state, &name, force)?,

@@ -6,7 +6,7 @@ use crate::model::alerts::{AlertRequest, AlertSettings, Ledger};
 /// The name begins each message, and must leave room for the cause on a phone's lock screen.
 const NAME_BYTES_MAX: usize = 64;
 
-pub(super) fn evaluate(state: &State, request: AlertRequest) -> Outcome<AnyReply> {
+pub(super) fn evaluate(state: &State, request: AlertRequest) -> Outcome {
     let mut settings = state.record::<AlertSettings>("").unwrap_or_default();
     let mut changes = Vec::new();
     match request {

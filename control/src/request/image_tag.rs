@@ -8,7 +8,7 @@ const TAGS_MAX: usize = 512;
 /// Maximum size of a tag and its digest, in bytes: Docker allows 255, 128 and 71.
 const TAG_BYTES_MAX: usize = 512;
 
-pub(super) fn evaluate(state: &State, tag: String, load: &ImageTag) -> Outcome<AnyReply> {
+pub(super) fn evaluate(state: &State, tag: String, load: &ImageTag) -> Outcome {
     if tag.len() + load.digest.len() > TAG_BYTES_MAX {
         return Err(ApiError::invalid(format!(
             "an image's name and digest may have at most {TAG_BYTES_MAX} bytes"
@@ -23,7 +23,7 @@ pub(super) fn evaluate(state: &State, tag: String, load: &ImageTag) -> Outcome<A
             .min_by_key(|id| state.record_version::<ImageTag>(id));
         changes.extend(oldest.and_then(|id| state.remove_record::<ImageTag>(id)));
     }
-    let reply = AnyReply::Stored(tag);
+    let reply = RequestReply::Stored(tag);
     Ok(Accepted { changes, reply })
 }
 

@@ -94,11 +94,11 @@ impl Record for Ledger {
 
     // 0.2.0 stores it as postcard.
     fn to_bytes(&self) -> Option<Vec<u8>> {
-        postcard::to_vec(self).ok()
+        Some(crate::codec::encode(self))
     }
 
     fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        postcard::from_bytes(bytes).ok()
+        crate::codec::decode(bytes).ok()
     }
 }
 

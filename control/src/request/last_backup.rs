@@ -11,7 +11,7 @@ const ENTRIES_MAX: usize = 31;
 const STACKS_MAX: usize = 256;
 const TARGET_BYTES_MAX: usize = 512;
 
-pub(super) fn log(context: &Context<'_>, backup: CompleteBackup) -> Outcome<AnyReply> {
+pub(super) fn log(context: &Context<'_>, backup: CompleteBackup) -> Outcome {
     let state = context.state;
     let has_volumes = backup.data.is_some();
     let before: LastBackup = state.record("").unwrap_or_default();

@@ -73,7 +73,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A request to change the desired state. Objects are identified by full id, exact name or unique
 /// id prefix.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub enum Request {
     SwarmInit(Box<SwarmInit>),
     SwarmLeave {
@@ -150,13 +150,6 @@ pub enum Request {
         container: ContainerId,
         network: Option<String>,
     },
-}
-
-/// Anything that a client can ask of the engine. New kinds are added here: programs may match on
-/// all variants of [`Request`], so that enum cannot grow.
-#[derive(Clone, Debug)]
-pub enum Operation {
-    Request(Request),
     /// Revives a swarm from a backup, on a node that is in no swarm.
     Restore(Box<SwarmRestore>),
     /// Changes the upgrade of the swarm's agents.
@@ -192,12 +185,6 @@ pub enum Operation {
     Site(Box<crate::model::site::SiteRequest>),
     /// Changes the update of the boards' own systems.
     Os(Box<OsRequest>),
-}
-
-impl From<Request> for Operation {
-    fn from(request: Request) -> Self {
-        Self::Request(request)
-    }
 }
 
 impl Request {
@@ -239,37 +226,12 @@ pub enum RequestReply {
     /// For `NodeJoin` without a token: the node is no longer in the cluster. This is a response and
     /// not an error, because the node acts on it, so the quorum must confirm it.
     NotAMember,
-}
-
-/// The response to any accepted [`Operation`]. New kinds are added here: programs may match on all
-/// variants of [`RequestReply`], so that enum cannot grow.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AnyReply {
-    Released(RequestReply),
-    /// The ID of the object that the operation stored in a record.
+    /// The ID of the object that the request stored in a record.
     Stored(String),
     Stack(Box<stack::StackReport>),
     Volume(replication::VolumeReply),
     /// The ID of an order to restore volumes, and what the stack's rollback has changed.
     Restoring(u64, Box<stack::StackReport>),
-}
-
-impl From<RequestReply> for AnyReply {
-    fn from(reply: RequestReply) -> Self {
-        Self::Released(reply)
-    }
-}
-
-impl AnyReply {
-    /// Returns the released form, which is `Done` for a reply that has no other.
-    pub fn into_released(self) -> RequestReply {
-        match self {
-            Self::Released(reply) => reply,
-            Self::Stored(_) | Self::Stack(_) | Self::Volume(_) | Self::Restoring(..) => {
-                RequestReply::Done
-            }
-        }
-    }
 }
 
 /// The state that a request is validated against.
@@ -296,44 +258,17 @@ pub(crate) struct Context<'a> {
 
 /// A valid request's changes, and the response to send once they are committed.
 #[derive(Debug)]
-pub(crate) struct Accepted<Reply = RequestReply> {
+pub(crate) struct Accepted {
     pub(crate) changes: Vec<Change>,
-    pub(crate) reply: Reply,
+    pub(crate) reply: RequestReply,
 }
 
-type Outcome<Reply = RequestReply> = Result<Accepted<Reply>, ApiError>;
+type Outcome = Result<Accepted, ApiError>;
 
 /// Validates a request and computes its changes. Creating and leaving a cluster are handled
 /// elsewhere.
-pub(crate) fn evaluate(context: &mut Context<'_>, operation: Operation) -> Outcome<AnyReply> {
-    let accepted = match operation {
-        Operation::Request(request) => {
-            let Accepted { changes, reply } = dispatch(context, request)?;
-            let reply = reply.into();
-            Accepted { changes, reply }
-        }
-        Operation::TagImage(tag, load) => image_tag::evaluate(context.state, tag, &load)?,
-        Operation::KeepProjectFiles {
-            stack,
-            files,
-            replaces,
-        } => project_files::evaluate(context.state, &stack, *files, replaces)?,
-        Operation::Access(request) => access_keys::evaluate(context.state, request)?,
-        Operation::Alerts(request) => alerts::evaluate(context.state, request)?,
-        Operation::LogBackup(backup) => last_backup::log(context, *backup)?,
-        Operation::Site(request) => site::evaluate(context, *request)?,
-        Operation::Nightly(request) => nightly::evaluate(context, *request)?,
-        Operation::Restore(_) => return Err(swarm::already_in_swarm()),
-        Operation::Stack(_) => return Err(ApiError::internal("a stack is not a single request")),
-        Operation::DataRestore(_) => {
-            return Err(ApiError::internal("a restore is not a single request"));
-        }
-        Operation::Volume(_) | Operation::RestorePoints(_) | Operation::Reboot(..) => {
-            return Err(ApiError::unavailable(crate::error::NOT_THE_LEADER));
-        }
-        Operation::Upgrade(request) => upgrade::evaluate(context, *request)?,
-        Operation::Os(request) => os::evaluate(context, *request)?,
-    };
+pub(crate) fn evaluate(context: &mut Context<'_>, request: Request) -> Outcome {
+    let accepted = dispatch(context, request)?;
     limits::check(context.state, &accepted.changes)?;
     Ok(accepted)
 }
@@ -400,6 +335,27 @@ fn dispatch(context: &mut Context<'_>, request: Request) -> Outcome {
         Request::Detach { container, network } => {
             attach::detach(context, &container, network.as_deref())
         }
+        Request::TagImage(tag, load) => image_tag::evaluate(context.state, tag, &load),
+        Request::KeepProjectFiles {
+            stack,
+            files,
+            replaces,
+        } => project_files::evaluate(context.state, &stack, *files, replaces),
+        Request::Access(request) => access_keys::evaluate(context.state, request),
+        Request::Alerts(request) => alerts::evaluate(context.state, request),
+        Request::LogBackup(backup) => last_backup::log(context, *backup),
+        Request::Site(request) => site::evaluate(context, *request),
+        Request::Nightly(request) => nightly::evaluate(context, *request),
+        Request::Restore(_) => return Err(swarm::already_in_swarm()),
+        Request::Stack(_) => return Err(ApiError::internal("a stack is not a single request")),
+        Request::DataRestore(_) => {
+            return Err(ApiError::internal("a restore is not a single request"));
+        }
+        Request::Volume(_) | Request::RestorePoints(_) | Request::Reboot(..) => {
+            return Err(ApiError::unavailable(crate::error::NOT_THE_LEADER));
+        }
+        Request::Upgrade(request) => upgrade::evaluate(context, *request),
+        Request::Os(request) => os::evaluate(context, *request),
     }
 }
 

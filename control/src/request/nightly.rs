@@ -5,7 +5,7 @@
 use super::*;
 use crate::model::nightly::{Night, NightlyBackup, NightlyRequest, Schedule, is_url};
 
-pub(super) fn evaluate(context: &Context<'_>, request: NightlyRequest) -> Outcome<AnyReply> {
+pub(super) fn evaluate(context: &Context<'_>, request: NightlyRequest) -> Outcome {
     let state = context.state;
     let moment = Moment::of(context);
     let own_id = state.cluster().map(|cluster| cluster.id.as_str());

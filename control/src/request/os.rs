@@ -32,7 +32,7 @@ pub enum OsRequest {
     },
 }
 
-pub(super) fn evaluate(context: &mut Context<'_>, request: OsRequest) -> Outcome<AnyReply> {
+pub(super) fn evaluate(context: &mut Context<'_>, request: OsRequest) -> Outcome {
     let stored = context.state.record::<OsUpdate>("");
     let missing = || ApiError::conflict("this swarm has no OS update: start one with a directory");
     let update = match request {
@@ -72,7 +72,7 @@ pub(super) fn evaluate(context: &mut Context<'_>, request: OsRequest) -> Outcome
     let change = context.state.put_record("", &update)?;
     Ok(Accepted {
         changes: change.into_iter().collect(),
-        reply: AnyReply::Stored(update.rollout.id),
+        reply: RequestReply::Stored(update.rollout.id),
     })
 }
 
@@ -188,7 +188,7 @@ mod tests {
             Self { state, random }
         }
 
-        fn request(&mut self, operation: Operation) -> Result<(), String> {
+        fn request(&mut self, operation: Request) -> Result<(), String> {
             let mut context = Context {
                 state: &self.state,
                 is_rollback: false,
@@ -215,11 +215,11 @@ mod tests {
             let mut update = OsUpdate::default();
             update.release.name = name.to_owned();
             update.release.number = ReleaseNumber::of_file(name);
-            self.request(Operation::Os(Box::new(OsRequest::Start(Box::new(update)))))
+            self.request(Request::Os(Box::new(OsRequest::Start(Box::new(update)))))
         }
 
         fn advance(&mut self, progress: UpgradeProgress) -> Result<(), String> {
-            self.request(Operation::Os(Box::new(OsRequest::Advance {
+            self.request(Request::Os(Box::new(OsRequest::Advance {
                 version: self.state.record_version::<OsUpdate>(""),
                 nodes: [("pi".into(), progress)].into(),
                 excused: BTreeSet::new(),
@@ -233,11 +233,11 @@ mod tests {
                 monitor_seconds: 1,
                 ..UpgradeSpec::default()
             };
-            self.request(Operation::Upgrade(Box::new(UpgradeRequest::Start(spec))))
+            self.request(Request::Upgrade(Box::new(UpgradeRequest::Start(spec))))
         }
 
         fn advance_upgrade(&mut self, progress: UpgradeProgress) -> Result<(), String> {
-            self.request(Operation::Upgrade(Box::new(UpgradeRequest::Advance {
+            self.request(Request::Upgrade(Box::new(UpgradeRequest::Advance {
                 version: self.state.upgrade_version(),
                 nodes: [("pi".into(), progress)].into(),
             })))
@@ -285,13 +285,13 @@ mod tests {
             let mut update = OsUpdate::default();
             update.release.packages = has_packages.then(ReleaseArchive::default);
             let start = OsRequest::Start(Box::new(update));
-            swarm.request(Operation::Os(Box::new(start))).unwrap();
+            swarm.request(Request::Os(Box::new(start))).unwrap();
             let advance = OsRequest::Advance {
                 version: swarm.state.record_version::<OsUpdate>(""),
                 nodes: [("pi".into(), first), ("off".into(), second)].into(),
                 excused: BTreeSet::new(),
             };
-            swarm.request(Operation::Os(Box::new(advance))).unwrap();
+            swarm.request(Request::Os(Box::new(advance))).unwrap();
             let stored: OsUpdate = swarm.state.record("").unwrap();
             assert_eq!(
                 stored.notes_of_missed(&"off".into()).len(),

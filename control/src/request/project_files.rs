@@ -15,7 +15,7 @@ pub(super) fn evaluate(
     stack: &str,
     mut files: ProjectFiles,
     replaces: bool,
-) -> Outcome<AnyReply> {
+) -> Outcome {
     files.revisions.clear();
     files.earlier.clear();
     check(stack, &files)?;

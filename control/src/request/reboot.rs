@@ -38,7 +38,7 @@ pub(crate) fn evaluate(
     boot_id: &dyn Fn(&NodeId) -> u32,
     node: &NodeId,
     step: RebootStep,
-) -> Outcome<AnyReply> {
+) -> Outcome {
     let state = context.state;
     let mut reboots = state.record::<Reboots>("").unwrap_or_default();
     let pending = &mut reboots.managers;

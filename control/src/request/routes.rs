@@ -8,15 +8,12 @@ use crate::catalog::listing::is_catalog_config;
 use crate::catalog::route_warnings;
 use crate::labels::ROUTE_LABEL;
 
-pub(crate) fn with_route_warnings(
-    state: &State,
-    mut accepted: Accepted<AnyReply>,
-) -> Accepted<AnyReply> {
+pub(crate) fn with_route_warnings(state: &State, mut accepted: Accepted) -> Accepted {
     match &mut accepted.reply {
-        AnyReply::Released(RequestReply::Service { warnings, .. }) => {
+        RequestReply::Service { warnings, .. } => {
             warnings.extend(warnings_after(state, &accepted.changes));
         }
-        AnyReply::Stack(report) => report
+        RequestReply::Stack(report) => report
             .warnings
             .extend(warnings_after(state, &accepted.changes)),
         _ => {}

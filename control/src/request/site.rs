@@ -9,7 +9,7 @@ use crate::model::site::{
     skips,
 };
 
-pub(super) fn evaluate(context: &Context<'_>, request: SiteRequest) -> Outcome<AnyReply> {
+pub(super) fn evaluate(context: &Context<'_>, request: SiteRequest) -> Outcome {
     let state = context.state;
     let stored: Option<Site> = state.record("");
     let keys = match (&request, &stored) {

@@ -40,7 +40,7 @@ pub enum UpgradeRequest {
     Advance { version: u64, nodes: UpgradeNodes },
 }
 
-pub(super) fn evaluate(context: &mut Context<'_>, request: UpgradeRequest) -> Outcome<AnyReply> {
+pub(super) fn evaluate(context: &mut Context<'_>, request: UpgradeRequest) -> Outcome {
     let stored = context.state.upgrade();
     let existing = || ApiError::conflict("this swarm has no upgrade: start one with an archive");
     let os_update = context.state.record::<crate::model::os::OsUpdate>("");
@@ -72,7 +72,7 @@ pub(super) fn evaluate(context: &mut Context<'_>, request: UpgradeRequest) -> Ou
     let change = context.state.put_record("", &upgrade)?;
     Ok(Accepted {
         changes: change.into_iter().collect(),
-        reply: AnyReply::Stored(upgrade.id),
+        reply: RequestReply::Stored(upgrade.id),
     })
 }
 

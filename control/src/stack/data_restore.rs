@@ -12,7 +12,7 @@ use crate::state::uses_saved;
 pub(crate) fn evaluate(
     context: &mut Context<'_>,
     order: RestoreOrder,
-) -> Result<Accepted<AnyReply>, ApiError> {
+) -> Result<Accepted, ApiError> {
     let stored: Option<DataRestore> = context.state.record("");
     let stored_version = context.state.record_version::<DataRestore>("");
     let mut changes = Vec::new();

@@ -68,7 +68,7 @@ use crate::error::ApiError;
 use crate::model::stack::*;
 use crate::model::*;
 use crate::plan::KeptServices;
-use crate::request::{Accepted, AnyReply, Context, Operation, Request};
+use crate::request::{Accepted, Context, Request, RequestReply};
 use crate::state::{Change, State};
 use std::collections::{BTreeMap, BTreeSet};
 use transaction::Transaction;
@@ -78,7 +78,7 @@ pub(crate) fn evaluate(
     context: &mut Context<'_>,
     evidence: Evidence<'_>,
     request: StackRequest,
-) -> Result<Accepted<AnyReply>, ApiError> {
+) -> Result<Accepted, ApiError> {
     let mut transaction = Transaction::new(context);
     let is_dry_run = matches!(&request, StackRequest::Deploy(deploy) if deploy.options.dry_run);
     match request {
@@ -101,7 +101,7 @@ pub(crate) fn evaluate(
     let (changes, report) = transaction.finish();
     Ok(Accepted {
         changes: if is_dry_run { Vec::new() } else { changes },
-        reply: AnyReply::Stack(Box::new(report)),
+        reply: RequestReply::Stack(Box::new(report)),
     })
 }
 

@@ -70,7 +70,7 @@ impl Rehearsal {
         self.state
             .apply(self.state.version() + 1, WallTime(1), accepted.changes);
         match accepted.reply {
-            AnyReply::Stack(report) => Ok(*report),
+            RequestReply::Stack(report) => Ok(*report),
             _ => Ok(StackReport::default()),
         }
     }

@@ -74,29 +74,29 @@ impl<'a, 'b> Transaction<'a, 'b> {
         Ok(())
     }
 
-    /// Validates and applies an operation.
-    pub(super) fn operate(&mut self, operation: Operation) -> Result<(), ApiError> {
-        let accepted = self.evaluate_operation(operation)?;
+    /// Like `request`, but leaves its error as it is.
+    pub(super) fn operate(&mut self, request: Request) -> Result<(), ApiError> {
+        let accepted = self.accept(request)?;
         self.apply(accepted.changes);
         Ok(())
     }
 
-    fn evaluate_operation(&mut self, operation: Operation) -> Result<Accepted<AnyReply>, ApiError> {
+    fn accept(&mut self, request: Request) -> Result<Accepted, ApiError> {
         let mut context = Context {
             state: &self.state,
             random: &mut *self.context.random,
             is_rollback: self.is_rollback,
             ..*self.context
         };
-        request::evaluate(&mut context, operation)
+        request::evaluate(&mut context, request)
     }
 
     fn evaluate(&mut self, object: &str, request: Request) -> Result<Vec<Change>, ApiError> {
         // A client takes "not found" to mean that the leader lacks the route.
         let accepted = self
-            .evaluate_operation(request.into())
+            .accept(request)
             .map_err(|error| ApiError::invalid(format!("{object}: {error}")))?;
-        if let RequestReply::Service { warnings, .. } = accepted.reply.into_released() {
+        if let RequestReply::Service { warnings, .. } = accepted.reply {
             self.report.warnings.extend(warnings);
         }
         Ok(accepted.changes)

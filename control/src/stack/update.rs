@@ -234,7 +234,7 @@ fn move_tags(transaction: &mut Transaction<'_, '_>, update: &Update) -> Result<(
     for image in update.images.values() {
         let mut load = ImageTag::new(image.digest.clone(), transaction.leader().clone());
         load.is_update = true;
-        transaction.operate(Operation::TagImage(image.tag.clone(), load))?;
+        transaction.operate(Request::TagImage(image.tag.clone(), load))?;
     }
     Ok(())
 }

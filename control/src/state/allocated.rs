@@ -4,17 +4,7 @@
 //! Invariant: an address is held exactly while an object in the cluster state references it.
 
 use super::*;
-use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
-
-/// The allocation cursors for each network's addresses and for VNIs. They are replicated, so every
-/// manager continues from the same position.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Cursors {
-    /// The last allocated address of each family.
-    pub(super) addresses: BTreeMap<NetworkId, [Option<IpAddr>; 2]>,
-    pub(super) vni: u32,
-}
 
 /// Index of the addresses in use, by network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

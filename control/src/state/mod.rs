@@ -33,11 +33,12 @@ pub use backup::{BACKUP_BYTES_MAX, Backup, LogPosition};
 pub use change::Change;
 pub(crate) use lookup::not_found;
 pub use socket_users::avoids_restricted_workers;
-pub use version::{FIRST_VERSION, VERSION};
-pub(crate) use version::{add_marker, required_version, split_marker};
+pub use version::VERSION;
+pub(crate) use version::required_version;
 
+use crate::codec::{Cursors, FIRST_VERSION, split_marker};
 use crate::model::*;
-use allocated::{Cursors, UsedAddresses};
+use allocated::UsedAddresses;
 use network_index::NetworkIndex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -506,14 +506,12 @@ impl State {
         Some(RecordChange { kind, id, action })
     }
 
-    /// Returns the key and body of each record that the leader sends to nodes. Returns `None` if
-    /// this version has no such kind.
-    pub(crate) fn records_for_nodes(&self) -> Option<BTreeMap<FileId, Vec<u8>>> {
-        let mut kinds = KINDS.iter().filter(|it| it.is_sent_to_nodes).peekable();
-        kinds.peek()?;
+    /// Returns the key and body of each record that the leader sends to nodes.
+    pub(crate) fn records_for_nodes(&self) -> BTreeMap<FileId, Vec<u8>> {
+        let kinds = KINDS.iter().filter(|kind| kind.is_sent_to_nodes);
         let files = kinds.flat_map(|kind| self.record_files(kind));
         let entries = files.map(|(_, file)| (file.id.clone(), file.spec.data.clone()));
-        Some(entries.collect())
+        entries.collect()
     }
 
     /// Returns the total size of all secrets, configs and registry logins, in bytes.

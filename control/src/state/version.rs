@@ -1,27 +1,15 @@
-//! Format versions of Raft log entries and snapshots.
-//!
-//! A follower that skipped data it cannot read would diverge from the other managers. Data that
-//! needs more than the first version therefore starts with a version marker. Every later version
-//! recognizes the marker, and the first version fails to decode it.
-//!
-//! Invariant: an entry or snapshot is read completely or not at all.
+//! The format version that a Raft entry or a snapshot needs.
 
 use super::Change;
+use crate::codec::FIRST_VERSION;
 use crate::model::{Service, TaskSpec};
 
 /// The newest format version that this build reads and writes. A new kind of record needs no new
 /// version; a new field in a postcard type does. The feature `next` imitates the version after it.
 pub const VERSION: u16 = PRIVILEGES_VERSION + cfg!(feature = "next") as u16;
 
-/// The version of data without a marker.
-pub const FIRST_VERSION: u16 = 1;
-
 /// The version that added AppArmor options and Windows credential specs to services.
 const PRIVILEGES_VERSION: u16 = 2;
-
-/// The version marker. No postcard varint begins like this, and version 1 entries and snapshots
-/// both begin with a varint.
-const MARKER: [u8; 10] = [0xff; 10];
 
 /// Returns the highest version that any of the changes needs.
 pub(crate) fn required_version(changes: &[Change]) -> u16 {
@@ -44,40 +32,12 @@ pub(super) fn for_task(task: &TaskSpec) -> u16 {
     }
 }
 
-/// Prefixes `bytes` with the marker and version, unless it is the first version.
-pub(crate) fn add_marker(version: u16, bytes: Vec<u8>) -> Vec<u8> {
-    match version {
-        ..=FIRST_VERSION => bytes,
-        _ => [&MARKER[..], &version.to_le_bytes(), &bytes].concat(),
-    }
-}
-
-/// Splits `bytes` into the version and the payload.
-pub(crate) fn split_marker(bytes: &[u8]) -> (u16, &[u8]) {
-    let marked = bytes.strip_prefix(&MARKER);
-    match marked.and_then(<[u8]>::split_first_chunk) {
-        Some((version, rest)) => (u16::from_le_bytes(*version).max(FIRST_VERSION), rest),
-        None => (FIRST_VERSION, bytes),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::codec::split_marker;
     use crate::model::{AppArmorOpts, Privileges, ServiceSpec, WallTime};
     use crate::state::State;
-
-    #[test]
-    fn version_1_has_no_marker_and_cannot_decode_marked_data() {
-        let entry = (WallTime(7), Vec::<Change>::new());
-        let bytes = postcard::to_vec(&entry).unwrap();
-        assert_eq!(add_marker(FIRST_VERSION, bytes.clone()), bytes);
-        assert_eq!(split_marker(&bytes), (FIRST_VERSION, &bytes[..]));
-        let marked = add_marker(3, bytes.clone());
-        assert_eq!(split_marker(&marked), (3, &bytes[..]));
-        assert!(postcard::from_bytes::<(WallTime, Vec<Change>)>(&marked).is_err());
-        assert!(postcard::from_bytes::<u64>(&marked).is_err());
-    }
 
     #[test]
     fn only_services_with_newer_fields_need_a_newer_version() {

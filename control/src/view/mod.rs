@@ -287,7 +287,7 @@ impl<'a> View<'a> {
     /// Returns true if a service on this restricted worker keeps its view of the other nodes.
     pub fn keeps_view(&self, worker: &NodeId) -> bool {
         match self.restrictions {
-            Some(restrictions) => restrictions.viewers.contains(worker),
+            Some(restrictions) => restrictions.workers.viewers.contains(worker),
             // A manager may apply the change that closes the fleet before it gets the cluster info.
             None => {
                 let kept = crate::state::kept_access::KeptAccess::of(self.state);

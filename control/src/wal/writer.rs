@@ -5,6 +5,7 @@
 
 use super::encryption::{LogCipher, LogKey};
 use super::format::{Journal, OldLogPolicy, Write};
+use crate::codec::encode;
 use crate::random::Random;
 use serde::Serialize;
 
@@ -184,10 +185,4 @@ impl<R: Serialize> WriteQueue<R> {
         }
         is_done
     }
-}
-
-/// Encodes `records`. Writing to memory cannot fail for types of known length.
-pub(crate) fn encode<T: Serialize + ?Sized>(records: &T) -> Vec<u8> {
-    // An empty encoding would be stored as if it were the data.
-    postcard::to_vec(records).expect("a type of known length encodes")
 }

@@ -1,25 +1,24 @@
 //! The node-to-node protocol: stream kinds, messages, versions and size limits. It is independent
 //! of the transport.
 //!
-//! A stream begins with a [`Hello`]. Each frame is a length-prefixed [`Message`] in postcard.
+//! A stream begins with its protocol version and its [`StreamKind`]. Each further frame of a channel
+//! is a length-prefixed [`Message`], whose bytes are the business of `codec`.
 //!
 //! Versions are mixed during a rolling upgrade, so the handshake selects the newest that both nodes
-//! support (ALPN `skep/N`). New messages and streams are variants of [`AnyMessage`] and
-//! [`AnyStream`]. Add fields only at the very end of a message, where older peers ignore them. Any
-//! other change needs a new variant.
+//! support (ALPN `skep/N`).
 //!
 //! Invariant: the sender is authenticated by its certificate (see [`Peer`]), never by the content
 //! of a message.
 
-mod any;
+mod body;
 pub mod overlay_frames;
+mod restrictions;
 
 use crate::model::*;
-pub use any::{AnyMessage, AnyStream, NodeRecords};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+pub use body::{Body, Condition, Endpoint, IMAGES_MAX, Images, Load};
+pub use restrictions::{Grant, WorkerGrants};
 use serde::{Deserialize, Serialize};
-use std::fmt;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -84,7 +83,8 @@ pub enum TransportEvent {
     },
 }
 
-/// The purpose of a stream, stated in its first frame.
+/// The purpose of a stream, stated in its first frame. Add variants at the end: an older node
+/// refuses such a stream and keeps the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StreamKind {
     /// Unidirectional: any number of messages of one [`Channel`].
@@ -102,24 +102,32 @@ pub enum StreamKind {
     Frames,
     /// Bidirectional: an image request and its response. Has the lowest priority.
     Image,
-    /// Bidirectional: messages of a channel that [has responses](Lane::has_answers). The peer
-    /// accepts with the same [`Hello`] and sends its own messages of that channel on its half.
+    /// Bidirectional: messages of a channel that [has responses](Channel::has_answers). The peer
+    /// accepts with the same first frame and sends its own messages of that channel on its half.
     /// Peers that do not know this kind get [`Channel::one_way`] instead.
     Exchange(Channel),
+    /// Bidirectional: one round of replicated volumes, from their primary to a replica.
+    Round,
+    /// Bidirectional: one request of a volume's primary about its restore points.
+    Point,
 }
 
 impl StreamKind {
     /// Returns true if a peer with this role may open the stream. `None` means unauthenticated.
     pub fn may_open(self, role: Option<NodeRole>) -> bool {
-        AnyStream::from(self).may_open(role)
+        match self {
+            Self::Join => true,
+            Self::Messages(Channel::Consensus) => role == Some(NodeRole::Manager),
+            Self::Exchange(channel) => channel.has_answers() && role.is_some(),
+            Self::Messages(_)
+            | Self::Api
+            | Self::File
+            | Self::Frames
+            | Self::Image
+            | Self::Round
+            | Self::Point => role.is_some(),
+        }
     }
-}
-
-/// The first frame of every stream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hello {
-    pub version: u16,
-    pub kind: StreamKind,
 }
 
 /// A class of messages with its own stream, so that a snapshot does not delay a probe. Messages on
@@ -158,20 +166,31 @@ impl Channel {
     /// Returns true if `message` is allowed on this channel. `Gossip` and `Sync` are
     /// interchangeable, because versions classify them differently.
     pub fn carries(self, message: &Message) -> bool {
-        message.lane().one_way() == self.one_way()
+        message.channel().one_way() == self.one_way()
     }
 }
 
+/// The bodies of the records that the leader sends to every node, by key.
+pub type NodeRecords = Arc<BTreeMap<FileId, Vec<u8>>>;
+
 /// Every message between engines, except datagrams.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
     /// An opaque message of the `consensus` module.
-    Consensus(#[serde(with = "crate::model::serde_bytes")] Vec<u8>),
+    Consensus(Vec<u8>),
     /// An opaque message of the `gossip` module.
-    Gossip(#[serde(with = "crate::model::serde_bytes")] Vec<u8>),
+    Gossip(Vec<u8>),
     Assign(Box<Assign>),
-    Bulletin(Box<ClusterInfo>),
-    Report(Box<Report>),
+    ClusterInfo {
+        info: Box<ClusterInfo>,
+        /// The records at the same log index.
+        records: NodeRecords,
+    },
+    Report {
+        report: Box<Report>,
+        /// `Some` if the report has a description.
+        storage: Option<Arc<NodeStorage>>,
+    },
     Reported(ReportAck),
     /// Node → leader: the sender is leaving the cluster, or its agent is stopping permanently. The
     /// leader should not wait for it.
@@ -181,35 +200,8 @@ pub enum Message {
     Next(String),
 }
 
-/// Number of [`Message`] variants that this version knows.
-const MESSAGE_KINDS: u32 = if cfg!(feature = "next") { 8 } else { 7 };
-/// The first byte of a frame that only fills a packet. No message gets this kind, so every version
-/// skips it.
-pub const PADDING_KIND: u8 = 127;
-
 /// The kinds of gossip message, given by the first byte, that belong to anti-entropy.
 const SYNC_KINDS: std::ops::RangeInclusive<u8> = 1..=7;
-
-/// Why a frame could not be decoded as a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DecodeError {
-    /// A message kind of a newer version. This is not a protocol violation.
-    Unknown(u32),
-    /// The frame is malformed.
-    Garbage,
-}
-
-impl fmt::Display for DecodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unknown(kind) => write!(
-                f,
-                "a message of kind {kind}, which this program's version {VERSION} does not know"
-            ),
-            Self::Garbage => write!(f, "a message that cannot be read"),
-        }
-    }
-}
 
 impl Message {
     /// Returns the protocol version that introduced this message.
@@ -221,30 +213,7 @@ impl Message {
         }
     }
 
-    /// Encodes the message as a frame payload.
-    pub fn to_bytes(&self) -> Vec<u8> {
-        // Writing to memory cannot fail for types of known length.
-        postcard::to_vec(self).unwrap_or_default()
-    }
-
-    /// Decodes a frame payload, ignoring trailing fields from newer versions.
-    ///
-    /// # Errors
-    /// The message kind is unknown, in which case the caller should skip it, or the payload is
-    /// malformed.
-    pub fn read(bytes: &[u8]) -> Result<Self, DecodeError> {
-        Self::take(bytes).map(|(message, _)| message)
-    }
-
-    /// Like `read`, but also returns the trailing bytes.
-    fn take(bytes: &[u8]) -> Result<(Self, &[u8]), DecodeError> {
-        match postcard::take_from_bytes::<u32>(bytes) {
-            Ok((kind, _)) if kind >= MESSAGE_KINDS => Err(DecodeError::Unknown(kind)),
-            _ => postcard::take_from_bytes(bytes).map_err(|_| DecodeError::Garbage),
-        }
-    }
-
-    pub fn lane(&self) -> Channel {
+    pub fn channel(&self) -> Channel {
         match self {
             Self::Consensus(_) => Channel::Consensus,
             Self::Gossip(bytes) => match bytes.first() {
@@ -252,8 +221,8 @@ impl Message {
                 _ => Channel::Gossip,
             },
             Self::Assign(_)
-            | Self::Bulletin(_)
-            | Self::Report(_)
+            | Self::ClusterInfo { .. }
+            | Self::Report { .. }
             | Self::Reported(_)
             | Self::Leaving => Channel::Control,
             #[cfg(feature = "next")]
@@ -264,10 +233,10 @@ impl Message {
     /// Returns true if a node with this role may send the message.
     pub fn may_send(&self, role: NodeRole) -> bool {
         match self {
-            Self::Consensus(_) | Self::Assign(_) | Self::Bulletin(_) | Self::Reported(_) => {
+            Self::Consensus(_) | Self::Assign(_) | Self::ClusterInfo { .. } | Self::Reported(_) => {
                 role == NodeRole::Manager
             }
-            Self::Gossip(_) | Self::Report(_) | Self::Leaving => true,
+            Self::Gossip(_) | Self::Report { .. } | Self::Leaving => true,
             #[cfg(feature = "next")]
             Self::Next(_) => true,
         }
@@ -284,7 +253,7 @@ pub struct Assign {
 
 /// Leader → node: the cluster information that every node needs, regardless of its tasks. Always
 /// sent in full. Large fields are shared between the copies for all nodes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterInfo {
     pub term: u64,
     /// The log index at which it was built. A node rejects an older one.
@@ -310,42 +279,13 @@ pub struct ClusterInfo {
     /// As [`Cluster::ca_crosses_pem`](crate::model::Cluster). The recipient presents them with its
     /// own certificate.
     pub ca_crosses_pem: Vec<String>,
-    /// Autoscaled services, for which nodes report task usage. If workers are restricted, the last
-    /// entry is not an id but encodes the restrictions.
+    /// Autoscaled services, for which nodes report task usage.
     pub measured: Arc<Vec<ServiceId>>,
+    /// `None` if workers have full access.
+    pub worker_grants: Option<Arc<WorkerGrants>>,
 }
 
-/// Marks the entry of [`ClusterInfo::measured`] that holds the workers' restrictions, in base64. No
-/// service ID begins with it. 0.2.0 reads them there, and 0.1.0 stores and ignores the entry.
-const RESTRICTIONS_PREFIX: &str = "restrictions:";
-
 impl ClusterInfo {
-    /// Sets the autoscaled services and the encoded restrictions of workers, which share a field.
-    pub(crate) fn with_measured(
-        self,
-        services: impl Iterator<Item = ServiceId>,
-        restrictions: Option<Vec<u8>>,
-    ) -> Self {
-        let entry = |bytes| ServiceId(format!("{RESTRICTIONS_PREFIX}{}", STANDARD.encode(bytes)));
-        let measured = Arc::new(services.chain(restrictions.map(entry)).collect());
-        Self { measured, ..self }
-    }
-
-    /// Returns the autoscaled services, for which nodes report task usage.
-    pub(crate) fn measured_services(&self) -> &[ServiceId] {
-        match self.measured.split_last() {
-            Some((last, rest)) if last.as_str().starts_with(RESTRICTIONS_PREFIX) => rest,
-            _ => &self.measured,
-        }
-    }
-
-    /// Returns the encoded restrictions of workers, which are empty if their entry is invalid.
-    pub(crate) fn restrictions(&self) -> Option<Vec<u8>> {
-        let last = self.measured.last()?.as_str();
-        let text = last.strip_prefix(RESTRICTIONS_PREFIX)?;
-        Some(STANDARD.decode(text).unwrap_or_default())
-    }
-
     /// Returns true if `other` differs at most in its term and version.
     pub fn says_the_same(&self, other: &Self) -> bool {
         let Self {
@@ -363,6 +303,7 @@ impl ClusterInfo {
             data_path_port,
             ca_crosses_pem,
             measured,
+            worker_grants,
         } = self;
         *cluster == other.cluster
             && *role == other.role
@@ -376,6 +317,7 @@ impl ClusterInfo {
             && *data_path_port == other.data_path_port
             && *ca_crosses_pem == other.ca_crosses_pem
             && *measured == other.measured
+            && *worker_grants == other.worker_grants
     }
 
     /// Returns true if `other` differs at most in services and networks. A node without tasks of
@@ -385,6 +327,7 @@ impl ClusterInfo {
             networks: other.networks.clone(),
             directory: other.directory.clone(),
             measured: other.measured.clone(),
+            worker_grants: other.worker_grants.clone(),
             ..self.clone()
         };
         patched.says_the_same(other)
@@ -446,34 +389,4 @@ pub struct ReportAck {
     pub number: u64,
     /// The leader has no earlier state of this node and requests a full report.
     pub wants_whole: bool,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ignores_trailing_fields_and_reports_unknown_message_kinds() {
-        let mut bytes = Message::Leaving.to_bytes();
-        assert_eq!(u32::from(bytes[0]) + 1, MESSAGE_KINDS, "the last kind");
-        bytes.extend([1, 2, 3]);
-        assert_eq!(Message::read(&bytes), Ok(Message::Leaving));
-        assert_eq!(Message::read(&[7, 1, 2]), Err(DecodeError::Unknown(7)));
-        let error = Message::read(&[200, 1]).unwrap_err();
-        assert_eq!(error, DecodeError::Unknown(200));
-        assert!(error.to_string().contains("kind 200"));
-        for garbage in [&[][..], &[1, 9], &[0x80]] {
-            assert_eq!(Message::read(garbage), Err(DecodeError::Garbage));
-        }
-    }
-}
-
-#[cfg(test)]
-mod compat {
-    use super::*;
-
-    #[test]
-    fn reads_format_1() {
-        skep_compat::postcard::<Message>("wire-message");
-    }
 }

@@ -31,11 +31,10 @@ impl Worker {
     }
 
     /// Returns the exposed ports of each assignment that has any.
-    pub(crate) fn exposed_ports(&self) -> BTreeMap<AssignmentId, Vec<u16>> {
-        let runs = self.runs.iter();
-        let exposing = runs.filter(|(_, run)| !run.exposed_ports.is_empty());
-        let ports = exposing.map(|(id, run)| (id.clone(), run.exposed_ports.clone()));
-        ports.collect()
+    pub(crate) fn exposed_ports(&self, assignment: &AssignmentId) -> &[u16] {
+        self.runs
+            .get(assignment)
+            .map_or(&[], |run| &run.exposed_ports)
     }
 
     pub(crate) fn set_render_status(&mut self, task: &TaskId, status: RenderStatus) {

@@ -74,7 +74,7 @@ impl Worker {
                     self.tasks.insert(attempt.task.clone(), entry);
                 }
             }
-            NodeRecord::Bulletin(info) => self.measure(info.measured_services()),
+            NodeRecord::Bulletin(info) => self.measure(&info.measured),
             NodeRecord::Dropped(id) => {
                 self.drop_run(&id);
             }

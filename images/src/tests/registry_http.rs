@@ -3,7 +3,6 @@
 
 use super::builders::{LayoutBuilder, hello_layer, small_limits, uncompressed_layers};
 use crate::registry::{Login, Pulled, Registries, RegistryFailure};
-use skep_http::Proxies;
 use crate::{Digest, Platform, Store};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use rustls::{
@@ -11,6 +10,7 @@ use rustls::{
     server::WebPkiClientVerifier, version::TLS12,
 };
 use serde_json::json;
+use skep_http::Proxies;
 use std::{
     fs,
     io::{self, BufRead, BufReader, Read, Write},

@@ -8,7 +8,7 @@ use super::leader::{LEADER, Leader, WALL, WORKER, addr, config, id, labels, peer
 use serde_json::{Value, json};
 use skep_control::catalog::reload::RenderStatus;
 use skep_control::engine::{
-    Engine, Input, Message, NodeMembership, Operation, Recovered, Request, TransportEvent,
+    Engine, Input, Message, NodeMembership, Recovered, Request, TransportEvent,
 };
 use skep_control::gossip::Keys;
 use skep_control::model::*;
@@ -66,7 +66,7 @@ fn join_token_ledgers_are_hidden_secrets() {
 fn the_upgrade_is_a_hidden_secret() {
     let mut leader = Leader::new().init(&[]);
     leader.join_worker();
-    let change = |request| Operation::Upgrade(Box::new(request));
+    let change = |request| Request::Upgrade(Box::new(request));
     leader.request(change(UpgradeRequest::Start(UpgradeSpec {
         archives: vec![ReleaseArchive {
             name: "skep.tar.gz".into(),
@@ -141,11 +141,17 @@ fn the_workers_grants_are_the_last_measured_service() {
     spec.labels = labels(&[("skep.autoscale.max", "2"), ("skep.autoscale.cpu", "60")]);
     let task = create(&mut leader, spec);
     let info = leader.info.clone().unwrap();
-    let [measured, entry] = &info.measured[..] else {
-        panic!("{:?}", info.measured);
+    // JSON shows the fields of the layout that is sent.
+    let layout = serde_json::to_value(&info).unwrap();
+    let [measured, entry] = &layout["measured"].as_array().unwrap()[..] else {
+        panic!("{layout}");
     };
-    assert_eq!(*measured, task.service);
-    let encoded = entry.as_str().strip_prefix("restrictions:").unwrap();
+    assert_eq!(measured, task.service.as_str());
+    let encoded = entry
+        .as_str()
+        .unwrap()
+        .strip_prefix("restrictions:")
+        .unwrap();
     let grants = skep_compat::from_base64(encoded).escape_ascii().to_string();
     let grants = grants.replace(task.service.as_str(), "SERVICE");
     let grants = grants.replace(task.addresses[0].network.as_str(), "NETWORK");
@@ -162,9 +168,13 @@ fn the_workers_grants_are_the_last_measured_service() {
     });
     let mut worker = Engine::new(leader.now, WALL, config, Recovered::default()).unwrap();
     let from = peer(LEADER, NodeRole::Manager);
-    let message = Message::Bulletin(info);
+    let message = Message::ClusterInfo {
+        info,
+        records: Default::default(),
+    };
+    let message = Message::read(&message.to_bytes()).unwrap();
     let received = TransportEvent::Received { from, message };
-    drop(worker.step(leader.now, WALL, Input::Heard(received)));
+    drop(worker.handle(leader.now, WALL, Input::Heard(received)));
     assert_eq!(worker.view().worker_access(), WorkerAccess::Read);
 }
 
@@ -176,7 +186,9 @@ fn a_node_asks_for_a_replacement_in_a_status_message() {
         wants_replacement: true,
         ..RenderStatus::default()
     };
-    let effects = leader.engine.report_render(leader.now, WALL, &task, status);
+    let effects = leader
+        .engine
+        .handle(leader.now, WALL, Input::Rendered(task.clone(), status));
     leader.apply(effects);
     leader.settle();
     let reported = leader.engine.view().find_task(task.as_str()).unwrap();

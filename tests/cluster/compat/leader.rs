@@ -3,8 +3,8 @@
 //! Its own tasks start at once. The test speaks for the one worker that may join.
 
 use skep_control::engine::{
-    BootstrapCa, Config, Effects, Engine, Input, LogKey, Message, NodeJoin, Observation, Operation,
-    Peer, Recovered, Request, Step, SwarmInit, Ticket, TransportEvent,
+    BootstrapCa, Config, Effects, Engine, Input, LogKey, Message, NodeJoin, Observation, Peer,
+    Recovered, Request, Step, SwarmInit, Ticket, TransportEvent,
 };
 use skep_control::model::*;
 use skep_control::state::State;
@@ -109,10 +109,12 @@ impl Leader {
     }
 
     /// Performs a request, which must succeed.
-    pub(super) fn request(&mut self, operation: impl Into<Operation>) {
+    pub(super) fn request(&mut self, operation: Request) {
         self.serial += 1;
         let ticket = Ticket(self.serial);
-        let effects = self.engine.submit(self.now, WALL, ticket, operation.into());
+        let effects = self
+            .engine
+            .handle(self.now, WALL, Input::request(ticket, operation.into()));
         self.apply(effects);
     }
 
@@ -146,7 +148,10 @@ impl Leader {
         };
         self.input(Input::Heard(TransportEvent::Received {
             from: peer(WORKER, NodeRole::Worker),
-            message: Message::Report(Box::new(report)),
+            message: Message::Report {
+                report: Box::new(report),
+                storage: None,
+            },
         }));
     }
 
@@ -161,7 +166,7 @@ impl Leader {
     }
 
     fn input(&mut self, input: Input) {
-        let effects = self.engine.step(self.now, WALL, input);
+        let effects = self.engine.handle(self.now, WALL, input);
         self.apply(effects);
     }
 
@@ -170,9 +175,9 @@ impl Leader {
         for (_, answer) in effects.answers {
             answer.unwrap();
         }
-        for send in effects.sends {
-            match send.message {
-                Message::Bulletin(info) => self.info = Some(info),
+        for (_, message) in effects.sends {
+            match message {
+                Message::ClusterInfo { info, .. } => self.info = Some(info),
                 Message::Assign(assign) => self.generation = assign.set.generation,
                 _ => {}
             }

@@ -5,7 +5,7 @@ use super::wifi::cluster_with_service;
 use super::{Cluster, Event};
 use crate::replay::run_seeds;
 use crate::single_node::random_spec;
-use skep_control::engine::{AnyInput, Operation, Request, Ticket};
+use skep_control::engine::{Input, Request, Ticket};
 use skep_control::health::{AlertRequest, INTERVAL_MS, Monitor, Notifier, Role};
 use skep_control::model::WallTime;
 
@@ -46,10 +46,10 @@ impl Site {
             webhook: Some("hook".into()),
             heartbeat: None,
         };
-        site.submit(site.leader(), Operation::Alerts(request));
+        site.submit(site.leader(), Request::Alerts(request));
         site.cluster.run(1_000);
         let name = AlertRequest::Name("shop".into());
-        site.submit(site.leader(), Operation::Alerts(name));
+        site.submit(site.leader(), Request::Alerts(name));
         assert_eq!(site.run(30_000), NOTHING);
         site
     }
@@ -58,13 +58,13 @@ impl Site {
         self.cluster.leader().expect("there is a quorum")
     }
 
-    fn submit(&mut self, n: usize, operation: Operation) {
+    fn submit(&mut self, n: usize, operation: Request) {
         let ticket = self
             .cluster
             .operators
             .register(n, super::operators::Subject::Other);
         self.cluster
-            .input(n, AnyInput::Operation(Ticket(ticket), operation));
+            .input(n, Input::request(Ticket(ticket), operation));
     }
 
     fn power_on(&mut self, n: usize) {
@@ -81,7 +81,7 @@ impl Site {
             self.steps += 1;
             let n = (self.steps * 3 % (INTERVAL_MS / STEP_MS)) as usize;
             if let Some(request) = self.tick(n, &mut received) {
-                self.submit(n, Operation::Alerts(request));
+                self.submit(n, Request::Alerts(request));
             }
             self.hand_over(n);
         }

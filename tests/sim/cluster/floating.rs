@@ -7,7 +7,7 @@ use super::params::Params;
 use super::{Cluster, Event, Rng};
 use crate::replay;
 use crate::single_node::random_spec;
-use skep_control::engine::{AnyInput, Input, Request};
+use skep_control::engine::{Input, Request};
 use skep_control::floating::*;
 use skep_control::model::{Availability, EndpointSpec, PortConfig};
 use std::net::{IpAddr, Ipv4Addr};
@@ -108,7 +108,7 @@ impl Site {
             is_announcement,
         };
         self.cluster
-            .input(n, AnyInput::Lan(LanInput::Sighted(sighting)));
+            .input(n, Input::Lan(LanInput::Sighted(sighting)));
     }
 
     fn step_agent(&mut self, n: usize) {
@@ -126,7 +126,7 @@ impl Site {
                 LanInput::Stored(agent.stored.clone()),
                 LanInput::Surveyed(survey),
             ] {
-                self.cluster.input(n, AnyInput::Lan(input));
+                self.cluster.input(n, Input::Lan(input));
             }
         }
         if let Some(plan) = self.cluster.view_of(n).and_then(|it| it.election().plan()) {

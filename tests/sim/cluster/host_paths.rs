@@ -5,7 +5,7 @@ use super::node::id;
 use super::wifi::cluster_with_service;
 use crate::replay;
 use crate::single_node::random_spec;
-use skep_control::engine::{AnyInput, Request};
+use skep_control::engine::{Input, Request};
 use skep_control::model::{CREATE_DIRS_LABEL, Mount, PathInventory, PathState};
 use std::collections::BTreeMap;
 
@@ -57,7 +57,7 @@ fn run(cluster: &mut Cluster, holders: &mut Holders, ms: u64) {
             };
             answers.insert(query.path, (query.round, found));
         }
-        cluster.input(n, AnyInput::Paths(answers));
+        cluster.input(n, Input::Paths(answers));
     }
 }
 

@@ -78,7 +78,7 @@ use operators::Operators;
 use params::Params;
 use rollouts::Capacity;
 use safety::Checks;
-use skep_control::engine::{AnyInput, Input};
+use skep_control::engine::Input;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Number of recent trace lines kept for failure reports.
@@ -254,7 +254,7 @@ impl Cluster {
     }
 
     /// Feeds `input` to a node's engine and starts the resulting effects.
-    fn input(&mut self, n: usize, input: impl Into<AnyInput>) {
+    fn input(&mut self, n: usize, input: Input) {
         let Some(effects) = self.nodes[n].step(self.now, input.into()) else {
             return;
         };

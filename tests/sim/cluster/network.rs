@@ -7,7 +7,7 @@
 
 use super::node::id;
 use super::{Cluster, Event, version_skew};
-use skep_control::engine::{AnyInput, AnyMessage, Input, TransportEvent, Trust};
+use skep_control::engine::{Input, Message, TransportEvent, Trust};
 use skep_control::model::NodeId;
 use skep_control::wire::Channel;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -191,7 +191,7 @@ impl Cluster {
             && !self.network.is_cut(other, one)
     }
 
-    pub(crate) fn send(&mut self, from: usize, to: &NodeId, message: &AnyMessage) {
+    pub(crate) fn send(&mut self, from: usize, to: &NodeId, message: &Message) {
         let Some(to) = (0..self.nodes.len()).find(|n| id(*n) == *to) else {
             panic!("{from} sends a message to unknown node {to}: {message:?}");
         };
@@ -353,8 +353,14 @@ impl Cluster {
         let Some(peer) = self.nodes[from].peer() else {
             return;
         };
-        match AnyMessage::read(&bytes) {
-            Ok(message) => self.input(to, AnyInput::Received(peer, message)),
+        match Message::read(&bytes) {
+            Ok(message) => self.input(
+                to,
+                Input::Heard(TransportEvent::Received {
+                    from: peer,
+                    message,
+                }),
+            ),
             Err(error) => {
                 assert!(
                     self.params.is_newer[from],

@@ -11,8 +11,8 @@ use crate::executor::{ContainerEvent, Executor};
 use crate::rng::Rng;
 use skep_control::discovery::Routes;
 use skep_control::engine::{
-    AnyEffects, AnyInput, AnyReply, Config, Engine, Input, KeySource, Keys, NodeMembership, Peer,
-    Recovered, Step, Trust,
+    Config, Effects, Engine, Input, KeySource, Keys, NodeMembership, Peer, Recovered, RequestReply,
+    Step, Trust,
 };
 use skep_control::model::*;
 use skep_control::worker::Observation;
@@ -187,7 +187,7 @@ impl Node {
         self.trust.removed.contains(&id(other))
     }
 
-    pub(crate) fn step(&mut self, now: u64, input: AnyInput) -> Option<AnyEffects> {
+    pub(crate) fn step(&mut self, now: u64, input: Input) -> Option<Effects> {
         let at = self.clock(now);
         let effects = self.engine.as_mut()?.handle(at, WallTime(self.wall), input);
         Some(effects)
@@ -329,7 +329,7 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn apply_effects(&mut self, n: usize, mut effects: AnyEffects) {
+    pub(crate) fn apply_effects(&mut self, n: usize, mut effects: Effects) {
         self.queue_key_changes(n, &mut effects);
         let now = self.now;
         let incarnation = self.nodes[n].incarnation;
@@ -378,7 +378,7 @@ impl Cluster {
             .wake_at
             .map(|at| node.to_sim_time(at).max(now) + late);
         for (ticket, response) in effects.answers {
-            self.on_response(n, ticket, response.map(AnyReply::into_released));
+            self.on_response(n, ticket, response);
         }
         for (to, message) in effects.sends {
             self.send(n, &to.node, &message);

@@ -8,8 +8,8 @@ use super::node::{id, node_description};
 use super::{Cluster, Event};
 use crate::single_node::random_spec;
 use skep_control::engine::{
-    AnyInput, ApiError, BootstrapCa, Input, JoinAccepted, NodeJoin, NodeMembership, Operation,
-    Request, SwarmInit, Ticket, View,
+    ApiError, BootstrapCa, Input, JoinAccepted, NodeJoin, NodeMembership, Request, SwarmInit,
+    Ticket, View,
 };
 use skep_control::model::*;
 use skep_control::request::{Kind, RequestReply};
@@ -258,10 +258,7 @@ impl Cluster {
             format_request(&request, &subject)
         ));
         self.operators.last_response = None;
-        let input = Input::Request {
-            ticket: Ticket(ticket),
-            request,
-        };
+        let input = Input::request(Ticket(ticket), request);
         self.input(n, input);
         let end = self.now + timeout_ms;
         while self.now < end && self.operators.open.contains_key(&ticket) {
@@ -427,14 +424,9 @@ impl Cluster {
     }
 
     /// Sends a request to node `n` without waiting for the response. Returns its ticket.
-    pub(crate) fn submit(
-        &mut self,
-        n: usize,
-        request: impl Into<Operation>,
-        subject: Subject,
-    ) -> u64 {
+    pub(crate) fn submit(&mut self, n: usize, request: Request, subject: Subject) -> u64 {
         let ticket = Ticket(self.operators.register(n, subject));
-        self.input(n, AnyInput::Operation(ticket, request.into()));
+        self.input(n, Input::request(ticket, request.into()));
         ticket.0
     }
 

@@ -10,7 +10,7 @@ use super::operators::Subject;
 use super::params::Params;
 use super::{Cluster, Rng};
 use crate::replay;
-use skep_control::engine::{Operation, Request};
+use skep_control::engine::Request;
 use skep_control::model::stack::*;
 use skep_control::model::*;
 use skep_control::state::State;
@@ -129,7 +129,7 @@ impl Owner {
     /// Returns whether the request was accepted.
     fn request(&mut self, request: StackRequest) -> bool {
         let leader = self.leader();
-        let operation = Operation::Stack(Box::new(request));
+        let operation = Request::Stack(Box::new(request));
         let ticket = self.cluster.submit(leader, operation, Subject::Agent);
         self.cluster.run(POLL_MS);
         let response = self.cluster.operators.agent_responses.remove(&ticket);

@@ -11,7 +11,7 @@
 use super::Cluster;
 use super::node::id;
 use crate::executor::Container;
-use skep_control::engine::{AnyMessage, Message, Step, View};
+use skep_control::engine::{Message, Step, View};
 use skep_control::model::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher};
@@ -55,12 +55,10 @@ pub(crate) struct Checks {
 }
 
 impl Checks {
-    pub(crate) fn on_message(&mut self, n: usize, message: &AnyMessage) {
+    pub(crate) fn on_message(&mut self, n: usize, message: &Message) {
         let term = match message {
-            AnyMessage::Released(Message::Assign(assign)) => assign.term,
-            AnyMessage::Released(Message::Bulletin(info)) | AnyMessage::ClusterInfo(info, _) => {
-                info.term
-            }
+            Message::Assign(assign) => assign.term,
+            Message::ClusterInfo { info, .. } => info.term,
             _ => return,
         };
         self.record_leader(n, term);

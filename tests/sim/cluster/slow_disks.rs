@@ -5,7 +5,7 @@ use super::operators::Subject;
 use super::wifi::cluster_with_service;
 use crate::replay;
 use crate::single_node::random_spec;
-use skep_control::engine::{AnyInput, Request};
+use skep_control::engine::{Input, Request};
 
 fn change(cluster: &mut Cluster, name: &str) -> Request {
     Request::ServiceCreate(Box::new(random_spec(name, 0, "ok", &mut cluster.rng)))
@@ -58,7 +58,7 @@ fn a_leader_with_a_dead_disk_gives_way() {
             cluster.nodes[old].fsync_ms = 3_600_000;
             let request = change(&mut cluster, "first");
             cluster.request_within(old, request, Subject::Other, 100);
-            cluster.input(old, AnyInput::DiskError(error.map(Into::into)));
+            cluster.input(old, Input::DiskError(error.map(Into::into)));
             cluster.run(within_ms);
             let new = cluster.leader().expect("another manager leads");
             assert_ne!(new, old);

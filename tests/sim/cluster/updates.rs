@@ -9,7 +9,7 @@ use super::params::Params;
 use super::releases::Owner;
 use super::{Cluster, Rng};
 use crate::replay;
-use skep_control::engine::Operation;
+use skep_control::engine::Request;
 use skep_control::model::data_restore::*;
 use skep_control::model::nightly::{Night, NightlyBackup, NightlyRequest, Schedule};
 use skep_control::model::stack::{RevisionStatus, StackDeploy, StackRequest};
@@ -63,7 +63,7 @@ struct Updater {
 
 impl Updater {
     /// Returns whether the leader has accepted it.
-    fn submit(&mut self, operation: Operation) -> bool {
+    fn submit(&mut self, operation: Request) -> bool {
         let leader = self.owner.leader();
         let cluster = &mut self.owner.cluster;
         let ticket = cluster.submit(leader, operation, Subject::Agent);
@@ -75,7 +75,7 @@ impl Updater {
     fn request(&mut self, request: UpdateRequest) -> bool {
         let stack = PROJECT.to_owned();
         let request = StackRequest::Update { stack, request };
-        self.submit(Operation::Stack(Box::new(request)))
+        self.submit(Request::Stack(Box::new(request)))
     }
 
     fn running(&mut self) -> String {
@@ -150,7 +150,7 @@ impl Updater {
                 let stacks = &mut handover.plan.stacks;
                 stacks.insert(PROJECT.into(), serde_json::Value::Null);
                 let begin = RestoreOrder::Begin(Box::new(handover));
-                self.submit(Operation::DataRestore(Box::new(begin)));
+                self.submit(Request::DataRestore(Box::new(begin)));
                 UpdateAnswer::Done
             }
             UpdateWork::Fetch { .. } | UpdateWork::ReturnToPoint { .. } => UpdateAnswer::Done,
@@ -165,7 +165,7 @@ impl Updater {
             None => return,
             Some(RestoreStep::Deploy(_)) => {
                 let deploy = StackRequest::Deploy(project(&self.backup));
-                if !self.submit(Operation::Stack(Box::new(deploy))) {
+                if !self.submit(Request::Stack(Box::new(deploy))) {
                     return;
                 }
                 StepAnswer::Deployed(Box::default())
@@ -177,7 +177,7 @@ impl Updater {
             answer,
             waited_ms: 0,
         };
-        self.submit(Operation::DataRestore(Box::new(advance)));
+        self.submit(Request::DataRestore(Box::new(advance)));
     }
 
     fn schedule_backups(&mut self) {
@@ -186,7 +186,7 @@ impl Updater {
             passphrase: "correct horse".into(),
             ..Schedule::default()
         });
-        assert!(self.submit(Operation::Nightly(Box::new(set))));
+        assert!(self.submit(Request::Nightly(Box::new(set))));
         let record: NightlyBackup = self.owner.state().record("").unwrap();
         let end = NightlyRequest::End {
             asked: record.asked,
@@ -195,7 +195,7 @@ impl Updater {
                 ..Night::default()
             },
         };
-        assert!(self.submit(Operation::Nightly(Box::new(end))));
+        assert!(self.submit(Request::Nightly(Box::new(end))));
     }
 }
 

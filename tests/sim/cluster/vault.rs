@@ -6,7 +6,7 @@
 
 use super::{Cluster, Event};
 use crate::rng::Rng;
-use skep_control::engine::{AnyEffects, Input, LogKey, LogKeys};
+use skep_control::engine::{Effects, Input, LogKey, LogKeys};
 use skep_control::model::Lock;
 use std::collections::VecDeque;
 
@@ -135,7 +135,7 @@ impl Vault {
 
 impl Cluster {
     /// Queues the engine's key changes. They are applied asynchronously.
-    pub(crate) fn queue_key_changes(&mut self, n: usize, effects: &mut AnyEffects) {
+    pub(crate) fn queue_key_changes(&mut self, n: usize, effects: &mut Effects) {
         let lock = effects.lock.take();
         let rekeyed = effects.rekeyed.take();
         if lock.is_none() && rekeyed.is_none() {

@@ -1,7 +1,7 @@
 //! Imitates a future version, which sends unknown message kinds and appends fields to known ones.
 
 use crate::rng::Rng;
-use skep_control::engine::{AnyMessage, Message};
+use skep_control::engine::Message;
 use skep_control::wire::Channel;
 
 /// A message kind number higher than any version has used.
@@ -14,7 +14,7 @@ fn random_bytes(rng: &mut Rng, limit: u64) -> Vec<u8> {
 }
 
 /// Encodes a message with random trailing bytes.
-pub(crate) fn encode(message: &AnyMessage, rng: &mut Rng) -> Vec<u8> {
+pub(crate) fn encode(message: &Message, rng: &mut Rng) -> Vec<u8> {
     let mut bytes = message.to_bytes();
     bytes.extend(random_bytes(rng, 40));
     bytes

@@ -352,7 +352,7 @@ impl SimNode {
         let Some(engine) = &mut self.engine else {
             return;
         };
-        let effects = engine.step(Millis(self.now), WallTime(self.wall), input);
+        let effects = engine.handle(Millis(self.now), WallTime(self.wall), input);
         self.checker.check_effects(&effects);
         self.inputs += 1;
         self.apply_effects(effects);
@@ -450,10 +450,7 @@ impl SimNode {
         if matches!(request, Request::SwarmLeave { .. }) {
             self.leaving.insert(ticket);
         }
-        self.input(Input::Request {
-            ticket: Ticket(ticket),
-            request,
-        });
+        self.input(Input::request(Ticket(ticket), request));
     }
 
     /// Kills and restarts the agent. Containers keep running.

@@ -12,7 +12,7 @@ use skep_base::error::{Error, Result};
 use skep_base::threads::Task;
 use skep_control::engine::Contact;
 use skep_control::model::NodeId;
-use skep_control::wire::AnyStream;
+use skep_control::wire::StreamKind;
 use skep_transport::Stream;
 use smol::io::{AsyncRead, AsyncWrite};
 use std::future::Future as _;
@@ -36,7 +36,7 @@ pub(super) async fn dial(
     let transport = endpoint.transport();
     let transport =
         transport.ok_or_else(|| Error::unavailable("this node is not connected to a swarm"))?;
-    let stream = transport.open_stream(to, AnyStream::Api).await?;
+    let stream = transport.open_stream(to, StreamKind::Api).await?;
     if !is_leader(engine, &to.node).await {
         return Ok(Box::new(stream));
     }

@@ -120,6 +120,6 @@ async fn release_stale_attachments(node: Node) {
 async fn forward_names(executor: Executor, handle: EngineHandle) {
     let names = executor.network().subscribe_names().await;
     while let Ok(names) = names.recv().await {
-        handle.send(Message::input(Input::Named(names))).await;
+        handle.send(Message::Input(Input::Named(names))).await;
     }
 }

@@ -5,7 +5,7 @@ use super::catalog::{self, Sources, Subscription};
 use super::engine_handle::Message;
 use super::image_sharing::ImageSharing;
 use skep_base::threads::spawn;
-use skep_control::engine::AnyInput;
+use skep_control::engine::Input;
 use skep_executor::{ClusterRequest, TaskOrder};
 use smol::channel::{Receiver, Sender, bounded};
 use std::sync::Arc;
@@ -52,23 +52,23 @@ async fn handle(
             status,
             reply,
         } => {
-            let input = AnyInput::Rendered(task, status);
+            let input = Input::Rendered(task, status);
             engine.send(Message::Input(input)).await;
             let _ = reply.try_send(());
         }
         ClusterRequest::SetAside { task, notice } => {
-            let input = AnyInput::SetAside(task, notice);
+            let input = Input::SetAside(task, notice);
             engine.send(Message::Input(input)).await;
         }
         ClusterRequest::HeldBack { task, files } => {
-            let input = AnyInput::HeldBack(task, files);
+            let input = Input::HeldBack(task, files);
             engine.send(Message::Input(input)).await;
         }
         ClusterRequest::Order { task, order, reply } => {
             let input = match order {
-                TaskOrder::Restart { reason } => AnyInput::Restart(task.clone(), reason),
-                TaskOrder::Stop => AnyInput::StopContainer(task.clone()),
-                TaskOrder::Start => AnyInput::StartContainer(task.clone()),
+                TaskOrder::Restart { reason } => Input::Restart(task.clone(), reason),
+                TaskOrder::Stop => Input::StopContainer(task.clone()),
+                TaskOrder::Start => Input::StartContainer(task.clone()),
             };
             engine.send(Message::Input(input)).await;
             let may_start = engine.view(move |view| view.may_start_container(&task));

@@ -2,7 +2,7 @@
 //! reads the engine's state.
 
 use skep_base::error::{Error, Result};
-use skep_control::engine::{AnyInput, AnyReply, LogKeys, Operation, RequestReply, View};
+use skep_control::engine::{Input, LogKeys, Request, RequestReply, View};
 use skep_control::model::{NodeId, WorkerAccess};
 use skep_transport::identity::NodeKey;
 use smol::channel::{Receiver, Sender, bounded};
@@ -12,16 +12,16 @@ use std::sync::Arc;
 /// Senders wait when the queue is full.
 const INPUTS_MAX: usize = 1024;
 
-pub(super) type ReplySender = Sender<Result<AnyReply>>;
+pub(super) type ReplySender = Sender<Result<RequestReply>>;
 type ViewFn = Box<dyn FnOnce(View<'_>) + Send>;
 /// Runs after each step of the engine, until it returns true.
 pub(super) type Watcher = Box<dyn FnMut(View<'_>) -> bool + Send>;
 
 /// A message to the engine loop.
 pub(super) enum Message {
-    Input(AnyInput),
+    Input(Input),
     /// With the name of its caller.
-    Request(Operation, String, ReplySender),
+    Request(Request, String, ReplySender),
     View(ViewFn),
     Watch(Watcher),
     /// Supplies the Raft log keys and the node key to an engine that does not have them yet.
@@ -29,12 +29,6 @@ pub(super) enum Message {
     /// A write to the engine's logs failed.
     WriteFailed(Error),
     Stop,
-}
-
-impl Message {
-    pub(super) fn input(input: impl Into<AnyInput>) -> Self {
-        Self::Input(input.into())
-    }
 }
 
 /// A cloneable handle to the engine loop. Messages are boxed because the bounded channel allocates
@@ -67,16 +61,9 @@ impl EngineHandle {
 
     /// Sends a request to the engine and waits for the response, which is sent once the result is
     /// durable.
-    pub(super) async fn request(&self, request: impl Into<Operation>) -> Result<RequestReply> {
-        self.operate(request.into())
-            .await
-            .map(AnyReply::into_released)
-    }
-
-    /// Like `request`, for an operation whose reply has no released form.
-    pub(super) async fn operate(&self, operation: Operation) -> Result<AnyReply> {
+    pub(super) async fn request(&self, request: Request) -> Result<RequestReply> {
         let (reply_tx, reply) = bounded(1);
-        let request = Message::Request(operation, skep_backend::caller::current(), reply_tx);
+        let request = Message::Request(request, skep_backend::caller::current(), reply_tx);
         self.send(request).await;
         reply.recv().await.map_err(|_| stopping_error())?
     }

@@ -7,7 +7,7 @@ use super::engine_handle::{EngineHandle, Message};
 use skep_base::disk::{self, Durability};
 use skep_base::error::Result;
 use skep_base::threads;
-use skep_control::engine::{AnyInput, View};
+use skep_control::engine::{Input, View};
 use skep_control::floating::{LanInput, Plan, Survey};
 use skep_network::Responder;
 use smol::Timer;
@@ -70,7 +70,7 @@ fn has_plan(view: View<'_>) -> bool {
 }
 
 async fn send(engine: &EngineHandle, input: LanInput) {
-    engine.send(Message::input(AnyInput::Lan(input))).await;
+    engine.send(Message::Input(Input::Lan(input))).await;
 }
 
 async fn keep_plan(engine: EngineHandle, path: PathBuf) {

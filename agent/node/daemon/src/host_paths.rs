@@ -7,7 +7,7 @@ use super::engine_handle::{EngineHandle, Message};
 use skep_base::reactor::Timer;
 use skep_base::threads;
 use skep_base::threads::Task;
-use skep_control::engine::AnyInput;
+use skep_control::engine::Input;
 use skep_control::model::{PathInventory, PathQuery, PathState};
 use skep_control::wire::NodeRecords;
 use skep_executor::Executor;
@@ -56,7 +56,7 @@ pub(super) async fn answer_queries(engine: EngineHandle, executor: Executor) {
                 (query.round, found.unwrap_or_else(silent)),
             );
         }
-        engine.send(Message::input(AnyInput::Paths(answers))).await;
+        engine.send(Message::Input(Input::Paths(answers))).await;
     }
 }
 

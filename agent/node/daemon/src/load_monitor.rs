@@ -48,7 +48,7 @@ impl ConditionReporter {
         if next != *last {
             last.clone_from(&next);
             self.engine
-                .send(Message::input(Input::Condition(next)))
+                .send(Message::Input(Input::Condition(next)))
                 .await;
         }
     }

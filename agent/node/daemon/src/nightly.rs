@@ -8,7 +8,7 @@ use skep_base::boot_loop;
 use skep_base::clock::monotonic;
 use skep_base::reactor::Timer;
 use skep_base::threads::spawn;
-use skep_control::engine::{Operation, View};
+use skep_control::engine::{Request, View};
 use skep_control::model::nightly::{Night, NightlyBackup, NightlyRequest};
 use skep_control::model::site::Site;
 use skep_control::nightly::{self, Pace};
@@ -129,7 +129,7 @@ async fn record(engine: &EngineHandle, asked: u64, night: Night) {
         None => log::info!("the nightly backup is complete"),
     }
     let request = NightlyRequest::End { asked, night };
-    if let Err(error) = engine.request(Operation::Nightly(Box::new(request))).await {
+    if let Err(error) = engine.request(Request::Nightly(Box::new(request))).await {
         log::warn!("the result of the nightly backup is not stored: {error}");
     }
 }

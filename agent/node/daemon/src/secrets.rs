@@ -8,7 +8,7 @@ use super::engine_handle::EngineHandle;
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Contact, View};
 use skep_control::model::{FileId, FileKind, ID_LEN, NodeId};
-use skep_control::wire::AnyStream;
+use skep_control::wire::StreamKind;
 use skep_executor::FetchedFile;
 use skep_transport::Stream;
 use smol::future::or;
@@ -80,7 +80,7 @@ impl SecretTransfer {
         let transport = transport
             .ok_or_else(|| Error::unavailable("this node is not connected to other nodes"))?;
         let to_error = |e: std::io::Error| Error::unavailable(e.to_string());
-        let mut stream = transport.open_stream(manager, AnyStream::File).await?;
+        let mut stream = transport.open_stream(manager, StreamKind::File).await?;
         stream
             .write_all(file.as_str().as_bytes())
             .await

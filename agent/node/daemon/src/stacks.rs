@@ -6,9 +6,9 @@ use crate::swarm::Swarm;
 use skep_base::error::{Error, Result};
 use skep_base::threads::unblock;
 use skep_bundle::passphrase::Passphrase;
-use skep_control::engine::Operation;
+use skep_control::engine::Request;
 use skep_control::model::stack::{BundlePassphrase, StackReport, StackRequest};
-use skep_control::request::AnyReply;
+use skep_control::request::RequestReply;
 use skep_network::Network;
 use std::collections::BTreeMap;
 
@@ -43,10 +43,10 @@ impl StackDeployer {
         }
         match self
             .engine
-            .operate(Operation::Stack(Box::new(request)))
+            .request(Request::Stack(Box::new(request)))
             .await?
         {
-            AnyReply::Stack(report) => Ok(*report),
+            RequestReply::Stack(report) => Ok(*report),
             other => Err(Error::internal(format!(
                 "unexpected response to a change of a stack: {other:?}"
             ))),

@@ -4,7 +4,7 @@
 
 use super::engine_handle::{EngineHandle, Message};
 use skep_base::threads;
-use skep_control::engine::AnyInput;
+use skep_control::engine::Input;
 use skep_executor::Executor;
 
 /// Starts the tasks, which run for the lifetime of the agent.
@@ -42,9 +42,7 @@ pub(super) async fn disk_returned(executor: &Executor) {
 async fn report_volumes(engine: EngineHandle, executor: Executor) {
     loop {
         let volumes = executor.volumes().inventory().await;
-        engine
-            .send(Message::input(AnyInput::Volumes(volumes)))
-            .await;
+        engine.send(Message::Input(Input::Volumes(volumes))).await;
         executor.volumes().changed().await;
     }
 }
@@ -52,6 +50,6 @@ async fn report_volumes(engine: EngineHandle, executor: Executor) {
 async fn report_data(engine: EngineHandle, executor: Executor) {
     loop {
         let report = executor.next_data_report().await;
-        engine.send(Message::input(AnyInput::Data(report))).await;
+        engine.send(Message::Input(Input::Data(report))).await;
     }
 }

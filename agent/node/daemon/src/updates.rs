@@ -7,7 +7,7 @@ use skep_base::clock::monotonic;
 use skep_base::error::Result;
 use skep_base::reactor::Timer;
 use skep_base::threads::spawn;
-use skep_control::engine::{Operation, View};
+use skep_control::engine::{Request, View};
 use skep_control::model::stack::StackRequest;
 use skep_control::model::updates::{UpdateAnswer, UpdateRequest, UpdateWork};
 use skep_control::updates::{Pace, Step, StepKind};
@@ -107,8 +107,8 @@ impl Updater {
 
     async fn request(&self, project: &str, request: UpdateRequest) -> Result<()> {
         let stack = project.to_owned();
-        let operation = Operation::Stack(Box::new(StackRequest::Update { stack, request }));
-        let reply = Box::pin(self.engine.operate(operation));
+        let operation = Request::Stack(Box::new(StackRequest::Update { stack, request }));
+        let reply = Box::pin(self.engine.request(operation));
         let reply = skep_backend::caller::scope("an automatic update".into(), reply);
         reply.await.map(drop)
     }

@@ -16,7 +16,7 @@ use quinn::{Connection, RecvStream, SendStream};
 use serde::{Deserialize, Serialize};
 use skep_base::error::{Error, Result};
 use skep_control::model::{Availability, ClusterId};
-use skep_control::wire::{AnyStream, Contact};
+use skep_control::wire::{Contact, StreamKind};
 use smol::Timer;
 use smol::channel::Sender;
 use smol::future::or;
@@ -156,7 +156,7 @@ async fn exchange(
     codec::write_hello(
         &mut send,
         tls::negotiated_version(connection),
-        AnyStream::Join,
+        StreamKind::Join,
     )
     .await?;
     let encoded = codec::encode(request).ok_or(FrameError::Malformed("join request"))?;
@@ -183,7 +183,7 @@ pub(crate) async fn serve_anonymous(shared: &Arc<Shared>, connection: &Connectio
         });
         let (mut send, mut receive) = streams.await?;
         match codec::read_hello(&mut receive).await? {
-            AnyStream::Join => serve(shared, from, &mut send, &mut receive).await,
+            StreamKind::Join => serve(shared, from, &mut send, &mut receive).await,
             kind if kind.may_open(None) => Ok(()),
             kind => {
                 shared.log_anonymous(from, &format!("{kind:?} without a certificate"));

@@ -67,7 +67,7 @@ use skep_base::error::Result;
 use skep_base::mutex::lock;
 use skep_control::engine::Trust;
 use skep_control::model::NodeId;
-use skep_control::wire::{AnyMessage, AnyStream, Contact, DATAGRAM_MAX, Peer, TransportEvent};
+use skep_control::wire::{Contact, DATAGRAM_MAX, Message, Peer, StreamKind, TransportEvent};
 use smol::channel::Sender;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -90,8 +90,6 @@ pub struct Settings {
 pub enum Event {
     /// Input for the engine.
     Engine(TransportEvent),
-    /// A message for the engine.
-    Received { from: Peer, message: AnyMessage },
     /// A node opened an HTTP stream to this node's API.
     Api { from: Peer, stream: Stream },
     /// A client with an access key has connected.
@@ -300,8 +298,7 @@ impl Transport {
     ///
     /// A message that cannot be sent is silently dropped, according to its channel's policy.
     /// Callers must rely on the peer's response or on [`TransportEvent::Connected`].
-    pub fn send(&self, to: &Contact, message: impl Into<AnyMessage>) {
-        let message = message.into();
+    pub fn send(&self, to: &Contact, message: Message) {
         let Some(peer) = self.shared.peer(to) else {
             return;
         };
@@ -370,7 +367,7 @@ impl Transport {
     ///
     /// # Errors
     /// The node cannot be reached in time.
-    pub async fn open_stream(&self, to: &Contact, kind: AnyStream) -> Result<Stream> {
+    pub async fn open_stream(&self, to: &Contact, kind: StreamKind) -> Result<Stream> {
         peer::dial::open(&self.shared, to, kind).await
     }
 

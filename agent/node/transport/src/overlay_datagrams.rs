@@ -27,7 +27,7 @@ use skep_base::clock::with_timeout_or_else;
 use skep_base::error::{Error, Result};
 use skep_control::model::NodeId;
 use skep_control::wire::overlay_frames::{Frame, HEADER, Reader, datagrams, whole_header};
-use skep_control::wire::{AnyStream, Contact};
+use skep_control::wire::{Contact, StreamKind};
 use smol::channel::{Receiver, Sender, bounded};
 use smol::future::poll_once;
 use std::collections::{BTreeMap, VecDeque};
@@ -215,7 +215,7 @@ async fn connect(shared: &Arc<Shared>, route: &FrameRoute, to: &Contact) -> Resu
     }
     let streams = link.connection.open_bi().await;
     let (mut send, _receive) = streams.map_err(|e| Error::unavailable(e.to_string()))?;
-    let sent = codec::write_hello(&mut send, link.version, AnyStream::Frames).await;
+    let sent = codec::write_hello(&mut send, link.version, StreamKind::Frames).await;
     sent.map_err(|fault| Error::unavailable(fault.to_string()))?;
     let _ = send.finish();
     let _ = route.connected.1.recv().await;

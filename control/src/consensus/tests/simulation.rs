@@ -259,7 +259,7 @@ impl Simulation {
         member.reset(consensus);
         let index = snapshot_index(&member.disk);
         if let Some(state) = state {
-            member.state = postcard::from_bytes(&state).unwrap();
+            member.state = crate::codec::decode(&state).unwrap();
             member.applied = index;
         }
         self.settle();
@@ -351,7 +351,7 @@ impl Simulation {
         let member = self.members.get_mut(&id).unwrap();
         let consensus = member.consensus.as_mut()?;
         if consensus.wants_snapshot() {
-            consensus.offer_snapshot(postcard::to_vec(&member.state).unwrap());
+            consensus.offer_snapshot(crate::codec::encode(&member.state));
         }
         consensus.ready()
     }
@@ -361,7 +361,7 @@ impl Simulation {
         let member = self.members.get_mut(&id).unwrap();
         if let Some(state) = ready.restored {
             self.snapshots_taken += 1;
-            member.state = postcard::from_bytes(&state).unwrap();
+            member.state = crate::codec::decode(&state).unwrap();
             member.applied = member.state.last().map_or(0, |(index, _)| *index);
             for (index, value) in &member.state {
                 assert!(
@@ -429,7 +429,7 @@ impl Simulation {
         };
         let is_idle = member.writes.is_empty();
         if is_idle {
-            member.disk = consensus.compact(postcard::to_vec(&member.state).unwrap());
+            member.disk = consensus.compact(crate::codec::encode(&member.state));
         }
         is_idle
     }

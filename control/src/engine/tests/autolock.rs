@@ -127,12 +127,12 @@ fn the_log_is_rewritten_under_a_new_data_key() {
     };
     // Power is lost after the agent has stored the new key but before the log is re-encrypted.
     let mut before = node.start_with(Some(changing.clone())).unwrap();
-    let effects = before.step(node.now, WallTime(1), Input::Wake);
+    let effects = before.handle(node.now, WallTime(1), Input::Wake);
     let only = &effects.writes[..];
     assert!(matches!(only, [Write::Replace { older, .. }] if *older == OldLogPolicy::Go));
     assert_eq!(effects.rekeyed, None, "not durable yet");
     let stored = Input::Stored(effects.stored);
-    let effects = before.step(node.now, WallTime(1), stored);
+    let effects = before.handle(node.now, WallTime(1), stored);
     assert_eq!(effects.rekeyed, Some(key(8)));
 
     node.input(Input::Rekey(key(8)));
@@ -140,7 +140,7 @@ fn the_log_is_rewritten_under_a_new_data_key() {
     node.create("more", |_| {});
     for keys in [key(8).into(), changing] {
         let mut restarted = node.start_with(Some(keys)).unwrap();
-        restarted.step(node.now, WallTime(1), Input::Wake);
+        restarted.handle(node.now, WallTime(1), Input::Wake);
         assert!(restarted.view().state().find_service("more").is_ok());
     }
     let old = node.start_with(Some(key(7).into())).err();
@@ -159,10 +159,10 @@ fn a_damaged_log_keeps_its_key() {
         before: vec![key(7)],
     };
     let mut engine = node.start_with(Some(changing)).unwrap();
-    let effects = engine.step(node.now, WallTime(1), Input::Wake);
+    let effects = engine.handle(node.now, WallTime(1), Input::Wake);
     assert_eq!(effects.rekeyed, None, "a repair needs the old key");
     let stored = Input::Stored(effects.stored);
-    let effects = engine.step(node.now, WallTime(1), stored);
+    let effects = engine.handle(node.now, WallTime(1), stored);
     assert_eq!(effects.rekeyed, None);
 }
 

@@ -40,7 +40,7 @@ impl Fleet {
             webhook: Some("hook".into()),
             heartbeat: None,
         };
-        net.request(Operation::Alerts(settings)).unwrap();
+        net.request(Request::Alerts(settings)).unwrap();
         Self {
             net,
             monitor: Monitor::default(),
@@ -74,7 +74,7 @@ impl Fleet {
                 }
             }
             if let Some(request) = self.notifier.unsaved() {
-                self.net.request(Operation::Alerts(request)).unwrap();
+                self.net.request(Request::Alerts(request)).unwrap();
             }
         }
         received
@@ -89,7 +89,7 @@ impl Fleet {
     fn order(&mut self, is_os: bool, step: Step) {
         let skips_failed = matches!(step, Step::Skip);
         let operation = if is_os {
-            Operation::Os(Box::new(match step {
+            Request::Os(Box::new(match step {
                 Step::Start => OsRequest::Start(Box::default()),
                 Step::Retry | Step::Skip => OsRequest::Resume {
                     skips_failed,
@@ -98,7 +98,7 @@ impl Fleet {
                 Step::Cancel => OsRequest::Cancel,
             }))
         } else {
-            Operation::Upgrade(Box::new(match step {
+            Request::Upgrade(Box::new(match step {
                 Step::Start => UpgradeRequest::Start(UpgradeSpec {
                     archives: vec![ReleaseArchive::default()],
                     ..UpgradeSpec::default()
@@ -115,14 +115,14 @@ impl Fleet {
         let nodes = [(id(node), progress)].into();
         let operation = if is_os {
             let version = state.record_version::<OsUpdate>("");
-            Operation::Os(Box::new(OsRequest::Advance {
+            Request::Os(Box::new(OsRequest::Advance {
                 version,
                 nodes,
                 excused: BTreeSet::new(),
             }))
         } else {
             let version = state.upgrade_version();
-            Operation::Upgrade(Box::new(UpgradeRequest::Advance { version, nodes }))
+            Request::Upgrade(Box::new(UpgradeRequest::Advance { version, nodes }))
         };
         self.net.request(operation).unwrap();
     }
@@ -187,7 +187,7 @@ fn a_workers_faults_are_alerts_and_its_advice_is_none() {
         fleet
             .net
             .node(2)
-            .input(AnyInput::Agent(AgentFaults::of(&warnings)));
+            .input(Input::Agent(AgentFaults::of(&warnings)));
         fleet.run(minutes)
     };
     let advice = [Topic::KernelLimit, Topic::Setup, Topic::RepairedFile];
@@ -213,9 +213,9 @@ fn a_ready_node_that_starts_no_task_is_an_alert() {
     fleet
         .net
         .node(2)
-        .input(AnyInput::DiskError(Some("I/O error".into())));
+        .input(Input::DiskError(Some("I/O error".into())));
     assert_eq!(fleet.run(1), ["firing NodeImpaired"]);
-    fleet.net.node(2).input(AnyInput::DiskError(None));
+    fleet.net.node(2).input(Input::DiskError(None));
     assert_eq!(fleet.run(1), ["resolved NodeImpaired"]);
 }
 

@@ -58,7 +58,7 @@ fn begin() -> TestNode {
 
 impl TestNode {
     fn order(&mut self, order: RestoreOrder) -> Result<RequestReply, ApiError> {
-        self.request(Operation::DataRestore(Box::new(order)))
+        self.request(Request::DataRestore(Box::new(order)))
     }
 
     fn data_restore(&self) -> DataRestore {
@@ -174,8 +174,8 @@ fn a_failed_step_undoes_a_restore_only_while_no_file_can_have_changed() {
     }
 }
 
-fn alerts(webhook: &str, heartbeat: &str) -> Operation {
-    Operation::Alerts(AlertRequest::Configure {
+fn alerts(webhook: &str, heartbeat: &str) -> Request {
+    Request::Alerts(AlertRequest::Configure {
         webhook: Some(webhook.into()),
         heartbeat: Some(heartbeat.into()),
     })
@@ -187,7 +187,7 @@ fn settings_of_a_lost_fleet() -> SavedSettings {
     let passphrase = StackRequest::KeepPassphrase("words".to_owned().into());
     node.change_stack(passphrase).unwrap();
     let key = AccessKey::new(&"a".repeat(ID_LEN), "alice", Role::Reader);
-    let key = Operation::Access(AccessRequest::Create(key));
+    let key = Request::Access(AccessRequest::Create(key));
     node.request(key).unwrap();
     let cluster = node.engine.state.cluster().unwrap().clone();
     node.request(swarm_update(&cluster, |spec| {

@@ -523,12 +523,14 @@ fn reports_are_rate_limited_per_second() {
             };
             leader.input(Input::Heard(TransportEvent::Received {
                 from: from.clone(),
-                message: Message::Report(Box::new(report)),
+                message: Message::Report {
+                    report: Box::new(report),
+                    storage: None,
+                },
             }));
         }
         let sends = std::mem::take(&mut leader.sends).into_iter();
-        let acks =
-            sends.filter(|(_, sent)| matches!(sent, AnyMessage::Released(Message::Reported(_))));
+        let acks = sends.filter(|(_, sent)| matches!(sent, Message::Reported(_)));
         acks.count()
     };
     let first = acks(&mut net);
@@ -562,7 +564,10 @@ fn an_oversized_report_is_truncated() {
     };
     net.node(1).input(Input::Heard(TransportEvent::Received {
         from,
-        message: Message::Report(Box::new(report)),
+        message: Message::Report {
+            report: Box::new(report),
+            storage: None,
+        },
     }));
     let view = net.node(1).engine.view();
     let mut tasks = view.tasks();

@@ -117,7 +117,7 @@ fn a_worker_needs_a_use_of_the_manager_token() {
 fn a_token_expires_on_the_monotonic_clock_and_then_costs_nothing() {
     let mut node = swarm_with(&[(EXPIRES, "64m")]);
     for wall in [i64::MAX, 0] {
-        node.engine.step(node.now, WallTime(wall), Input::Wake);
+        node.engine.handle(node.now, WallTime(wall), Input::Wake);
     }
     node.pass(64 * MINUTE_MS - 1);
     assert_eq!(node.admit(2, NodeRole::Worker), "");

@@ -8,14 +8,14 @@ fn a_response_waits_until_the_write_is_durable() {
     let mut engine = Engine::new(Millis(0), WallTime(1), config(1), Recovered::default()).unwrap();
     let request = Request::SwarmInit(Box::default());
     let ticket = Ticket(1);
-    let mut effects = engine.step(Millis(0), WallTime(1), Input::Request { ticket, request });
+    let mut effects = engine.handle(Millis(0), WallTime(1), Input::request(ticket, request));
     let mut stores = 0;
     while effects.answers.is_empty() {
         assert!(!effects.writes.is_empty(), "no write is pending");
-        let again = engine.step(Millis(0), WallTime(1), Input::Wake);
+        let again = engine.handle(Millis(0), WallTime(1), Input::Wake);
         assert!(again.answers.is_empty() && again.writes.is_empty());
         let stored = Input::Stored(effects.stored);
-        effects = engine.step(Millis(0), WallTime(1), stored);
+        effects = engine.handle(Millis(0), WallTime(1), stored);
         stores += 1;
     }
     assert_eq!(stores, 2, "once to begin the log, once for the cluster");
@@ -251,10 +251,10 @@ fn a_task_exit_is_reported_only_once_it_is_durable() {
     let task = on_worker.expect("it runs one").id;
     let node = net.node(2);
     let now = node.now;
-    let mut step = |input| node.engine.step(now, WallTime(1), input);
+    let mut step = |input| node.engine.handle(now, WallTime(1), input);
     let reports = |effects: &Effects| -> usize {
         let sends = effects.sends.iter();
-        let reports = sends.filter(|send| matches!(send.message, Message::Report(_)));
+        let reports = sends.filter(|send| matches!(send, (_, Message::Report { .. })));
         reports.count()
     };
     let exit_effects = step(Input::Observed(exited(&task, 3)));
@@ -271,8 +271,8 @@ fn a_task_exit_is_reported_only_once_it_is_durable() {
     );
     let stored = step(Input::Stored(exit_effects.stored));
     assert_eq!(reports(&stored), 1);
-    let observed = stored.sends.iter().find_map(|send| match &send.message {
-        Message::Report(report) => report.seen[0].1.clone(),
+    let observed = stored.sends.iter().find_map(|(_, message)| match message {
+        Message::Report { report, .. } => report.seen[0].1.clone(),
         _ => None,
     });
     let ended = observed.unwrap().attempts[0]

@@ -46,7 +46,7 @@ struct TestNode {
     responses: Vec<(Ticket, Result<RequestReply, ApiError>)>,
     wake_at: Option<Millis>,
     last_ticket: u64,
-    sends: Vec<(Contact, AnyMessage)>,
+    sends: Vec<(Contact, Message)>,
     datagrams: Vec<Datagram>,
     trust: Option<Trust>,
     lock: Option<Lock>,
@@ -124,16 +124,16 @@ impl TestNode {
         Self::start(2, recovered, self.now)
     }
 
-    fn input(&mut self, input: impl Into<AnyInput>) {
+    fn input(&mut self, input: Input) {
         let effects = self.engine.handle(self.now, WallTime(1), input.into());
         self.apply_effects(effects);
     }
 
-    fn submit_operation(&mut self, ticket: Ticket, operation: Operation) {
-        self.input(AnyInput::Operation(ticket, operation));
+    fn submit_operation(&mut self, ticket: Ticket, operation: Request) {
+        self.input(Input::request(ticket, operation));
     }
 
-    fn apply_effects(&mut self, effects: AnyEffects) {
+    fn apply_effects(&mut self, effects: Effects) {
         let mut next = Some(effects);
         while let Some(effects) = next.take() {
             if let Some(routes) = effects.routes {
@@ -141,7 +141,7 @@ impl TestNode {
             }
             self.steps.extend(effects.steps);
             for (ticket, reply) in effects.answers {
-                let reply = reply.map(AnyReply::into_released);
+                let reply = reply;
                 self.responses.push((ticket, reply));
             }
             self.events.extend(effects.events);
@@ -195,7 +195,7 @@ impl TestNode {
         }
     }
 
-    fn request(&mut self, request: impl Into<Operation>) -> Result<RequestReply, ApiError> {
+    fn request(&mut self, request: Request) -> Result<RequestReply, ApiError> {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
         self.submit_operation(ticket, request.into());

@@ -539,7 +539,10 @@ fn an_outdated_bulletin_is_ignored() {
         };
         worker.input(Input::Heard(TransportEvent::Received {
             from: from.clone(),
-            message: Message::Bulletin(Box::new(info)),
+            message: Message::ClusterInfo {
+                info: Box::new(info),
+                records: Default::default(),
+            },
         }));
         worker.engine.view().networks().len()
     };
@@ -558,7 +561,7 @@ fn two_concurrent_leave_requests_both_get_a_response() {
     let tickets = [Ticket(901), Ticket(902)];
     for ticket in tickets {
         let request = Request::SwarmLeave { force: true };
-        node.input(Input::Request { ticket, request });
+        node.input(Input::request(ticket, request));
     }
     net.run(1_000);
     let mut responses = std::mem::take(&mut net.node(2).responses);

@@ -48,7 +48,7 @@ impl Keys for TestKeys {
 }
 
 enum Packet {
-    Message(AnyMessage),
+    Message(Message),
     Datagram(Vec<u8>),
 }
 
@@ -246,7 +246,7 @@ impl SimNetwork {
             addr: addr(&id(number)),
             managers: Vec::new(),
         });
-        let reply = self.request_at(number, Operation::Restore(Box::new(restore)));
+        let reply = self.request_at(number, Request::Restore(Box::new(restore)));
         assert_eq!(reply, Ok(RequestReply::Node(id(number))));
     }
 
@@ -397,17 +397,14 @@ impl SimNetwork {
     }
 
     /// Sends a request to the leader and waits for the response.
-    pub(super) fn request(
-        &mut self,
-        request: impl Into<Operation>,
-    ) -> Result<RequestReply, ApiError> {
+    pub(super) fn request(&mut self, request: Request) -> Result<RequestReply, ApiError> {
         let leader = self.leader();
         self.request_at(leader, request)
     }
     pub(super) fn request_at(
         &mut self,
         number: usize,
-        request: impl Into<Operation>,
+        request: Request,
     ) -> Result<RequestReply, ApiError> {
         let node = self.node(number);
         node.last_ticket += 1;
@@ -532,7 +529,9 @@ impl SimNetwork {
             let node = self.hosts.get_mut(&to).unwrap().node.as_mut().unwrap();
             let from = peer;
             match packet {
-                Packet::Message(message) => node.input(AnyInput::Received(from, message)),
+                Packet::Message(message) => {
+                    node.input(Input::Heard(TransportEvent::Received { from, message }))
+                }
                 Packet::Datagram(bytes) => {
                     node.input(Input::Heard(TransportEvent::Datagram { from, bytes }));
                 }

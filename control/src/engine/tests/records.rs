@@ -16,7 +16,7 @@ impl SimNetwork {
         };
         let now = node.now;
         let wall = WallTime(1);
-        let mut effects = AnyEffects::default();
+        let mut effects = Effects::default();
         let changes = vec![change.unwrap()];
         let at = Moment { now, wall };
         node.engine.propose(at, changes, None, &mut effects);

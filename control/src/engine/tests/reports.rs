@@ -40,11 +40,14 @@ fn an_out_of_order_report_is_ignored() {
             ..Report::default()
         };
         let leader = net.node(1);
-        let message = Message::Report(Box::new(report));
+        let message = Message::Report {
+            report: Box::new(report),
+            storage: None,
+        };
         leader.sends.clear();
         leader.input(Input::Heard(TransportEvent::Received { from, message }));
         let mut sends = leader.sends.iter();
-        sends.any(|(_, sent)| matches!(sent, AnyMessage::Released(Message::Reported(_))))
+        sends.any(|(_, sent)| matches!(sent, Message::Reported(_)))
     };
     assert!(is_acked(7, 5) && !is_acked(7, 4) && is_acked(7, 6));
     assert!(is_acked(3, 1), "its agent restarted");

@@ -184,10 +184,12 @@ fn a_worker_that_is_slow_to_return_keeps_its_tasks() {
 fn a_power_cut_leaves_all_of_the_swarm_or_none() {
     let mut source = TestNode::with_swarm();
     source.create("web", |_| {});
-    let request = Operation::Restore(Box::new(restore_on(9, &backup_of(&source))));
+    let request = Request::Restore(Box::new(restore_on(9, &backup_of(&source))));
     let mut node = TestNode::new();
     let ticket = Ticket(1);
-    let effects = node.engine.submit(node.now, WallTime(1), ticket, request);
+    let effects = node
+        .engine
+        .handle(node.now, WallTime(1), Input::request(ticket, request));
     assert_eq!(effects.answers, []);
     let [write @ Write::Replace { .. }] = &effects.writes[..] else {
         panic!("not one atomic write: {:?}", effects.writes);
@@ -202,7 +204,7 @@ fn a_power_cut_leaves_all_of_the_swarm_or_none() {
 fn a_restore_applies_valid_settings_and_needs_a_node_in_no_swarm() {
     let mut source = TestNode::with_swarm();
     let mut restore = restore_on(9, &backup_of(&source));
-    let request = |restore: &SwarmRestore| Operation::Restore(Box::new(restore.clone()));
+    let request = |restore: &SwarmRestore| Request::Restore(Box::new(restore.clone()));
     let (_, message) = error_of(source.request(request(&restore)));
     assert!(message.contains("already part of a swarm"), "{message}");
 

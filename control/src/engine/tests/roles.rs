@@ -124,7 +124,7 @@ fn a_demoted_manager_leaves_like_a_worker_at_once() {
         spec: Box::new(spec),
     };
     let ticket = Ticket(u64::MAX);
-    net.node(leader).input(Input::Request { ticket, request });
+    net.node(leader).input(Input::request(ticket, request));
     while net.stored_node(leader).spec.role == NodeRole::Manager {
         net.run(1);
     }
@@ -153,7 +153,7 @@ fn a_leader_with_a_full_disk_transfers_leadership() {
     spec.task_template.container_spec.image = "web:1".into();
     let request = Request::ServiceCreate(Box::new(spec));
     let ticket = Ticket(u64::MAX);
-    net.node(full).input(Input::Request { ticket, request });
+    net.node(full).input(Input::request(ticket, request));
     net.run(5_000);
     assert_eq!(net.leader(), full, "the space may come back");
     net.run(4_000);

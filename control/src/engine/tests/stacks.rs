@@ -19,7 +19,7 @@ pub(super) fn release(image: &str) -> StackDeploy {
 
 impl TestNode {
     pub(super) fn change_stack(&mut self, request: StackRequest) -> Result<RequestReply, ApiError> {
-        self.request(Operation::Stack(Box::new(request)))
+        self.request(Request::Stack(Box::new(request)))
     }
 
     pub(super) fn deploy_stack(&mut self, release: StackDeploy) {

@@ -297,7 +297,7 @@ fn a_site_without_its_channel_returns_to_all_of_the_earlier_release() {
         now: board.node.now,
         wall: WallTime(1),
     };
-    let mut effects = AnyEffects::default();
+    let mut effects = Effects::default();
     let changes = change.into_iter().collect();
     board
         .node
@@ -360,7 +360,7 @@ fn what_ends_a_container_from_outside_takes_no_deployed_release_back() {
             node.observe(Observation::Lost { task });
         }),
         ("a user's stop", |node, task| {
-            node.input(crate::engine::AnyInput::StopContainer(task));
+            node.input(crate::engine::Input::StopContainer(task));
         }),
     ];
     for (name, event) in events {

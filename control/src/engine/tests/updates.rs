@@ -104,7 +104,7 @@ impl Leader {
             ..Schedule::default()
         };
         let set = Box::new(NightlyRequest::Set(schedule));
-        self.node.request(Operation::Nightly(set)).unwrap();
+        self.node.request(Request::Nightly(set)).unwrap();
         let record: NightlyBackup = self.node.engine.state.record("").unwrap();
         let end = NightlyRequest::End {
             asked: record.asked,
@@ -113,7 +113,7 @@ impl Leader {
                 ..Night::default()
             },
         };
-        let end = Operation::Nightly(Box::new(end));
+        let end = Request::Nightly(Box::new(end));
         self.node.request(end).unwrap();
     }
 
@@ -217,7 +217,7 @@ impl Leader {
         let stacks = &mut handover.plan.stacks;
         stacks.insert("shop".into(), serde_json::Value::Null);
         let begin = Box::new(RestoreOrder::Begin(Box::new(handover)));
-        self.node.request(Operation::DataRestore(begin)).unwrap();
+        self.node.request(Request::DataRestore(begin)).unwrap();
         // Stopped services must not pass for ones that have recovered.
         self.containers.run(&mut self.node, 90);
         for answer in [
@@ -233,7 +233,7 @@ impl Leader {
                 answer,
                 waited_ms: 0,
             };
-            let advance = Operation::DataRestore(Box::new(advance));
+            let advance = Request::DataRestore(Box::new(advance));
             self.node.request(advance).unwrap();
         }
     }

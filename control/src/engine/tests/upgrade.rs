@@ -18,7 +18,7 @@ fn spec(architectures: &[&str]) -> UpgradeSpec {
 impl SimNetwork {
     /// Returns the error message, or an empty string.
     fn change_upgrade(&mut self, request: UpgradeRequest) -> String {
-        let result = self.request(Operation::Upgrade(Box::new(request)));
+        let result = self.request(Request::Upgrade(Box::new(request)));
         result.err().map(|it| it.message).unwrap_or_default()
     }
 
@@ -46,7 +46,7 @@ fn an_upgrade_is_validated_hidden_and_resumed_under_a_new_id() {
     assert_eq!(first.nodes.len(), 2);
     let state = &net.node(1).engine.state;
     assert_eq!(state.files(FileKind::Secret).count(), 0);
-    assert_eq!(state.required_version(), crate::state::FIRST_VERSION);
+    assert_eq!(state.required_version(), crate::codec::FIRST_VERSION);
 
     assert_eq!(net.set_progress(version, UpgradeProgress::Trying), "");
     let stale = net.set_progress(version, UpgradeProgress::Upgraded);

@@ -395,10 +395,7 @@ fn what_a_task_has_set_aside_is_a_warning_of_its_own_release_however_it_fares() 
         };
         node.deploy_stack(release(image));
         for notice in ["a", "b", "b", &"c".repeat(3_000)] {
-            node.input(AnyInput::SetAside(
-                node.newest_task(),
-                format!("./{notice}"),
-            ));
+            node.input(Input::SetAside(node.newest_task(), format!("./{notice}")));
         }
         containers.run(&mut node, 100);
         assert_eq!(

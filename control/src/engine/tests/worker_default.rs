@@ -35,7 +35,7 @@ impl SimNetwork {
             now: node.now,
             wall: WallTime(1),
         };
-        let mut effects = AnyEffects::default();
+        let mut effects = Effects::default();
         node.engine.propose(at, changes, None, &mut effects);
         node.apply_effects(effects);
         node.input(Input::Wake);

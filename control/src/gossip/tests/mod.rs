@@ -567,7 +567,6 @@ fn a_signed_record_round_trips_through_a_full_delta() {
             version: 1,
         },
         &body(2),
-        &Addenda::default(),
     );
     assert_eq!(
         Record::merge(
@@ -589,7 +588,6 @@ fn link_mtu_is_unknown_unless_the_record_has_it() {
             &node_id(1),
             Stamp::default(),
             &body,
-            &Addenda::default(),
         );
         record.body().condition.link_mtu
     };
@@ -606,7 +604,6 @@ fn listeners_decode_both_alone_and_with_the_body() {
             &node_id(1),
             Stamp::default(),
             body,
-            &Addenda::default(),
         )
     };
     assert!(sign(&body).listeners().is_empty());

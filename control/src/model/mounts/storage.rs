@@ -45,7 +45,7 @@ impl VolumeFacts {
 /// A node's named volumes.
 pub type VolumeInventory = BTreeMap<String, VolumeFacts>;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeStorage {
     /// Why the node cannot write to its data directory, and so cannot start a task.
     pub disk_error: Option<String>,
@@ -54,12 +54,10 @@ pub struct NodeStorage {
     pub paths: PathInventory,
     /// Its copies of replicated volumes. `None` until it has read them.
     pub copies: Option<replication::CopyReports>,
-    /// `None` until the node has read its restore points. In a report, it follows the other fields.
-    #[serde(skip)]
+    /// `None` until it has read its copies.
     pub notes: Option<replication::StorageNotes>,
-    /// `None` until the node has looked at its data. In a report, it follows the notes.
-    #[serde(skip)]
-    pub(crate) data: Option<data_report::DataReport>,
+    /// `None` until it has looked at its services' data.
+    pub data: Option<data_report::DataReport>,
 }
 
 impl NodeStorage {

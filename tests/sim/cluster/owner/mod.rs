@@ -15,7 +15,7 @@ use super::{Cluster, Rng};
 use crate::replay;
 use crate::single_node::random_spec;
 use promises::{VOLUME_USERS, expect};
-use skep_control::engine::{AnyInput, Request};
+use skep_control::engine::{Input, Request};
 use skep_control::model::*;
 
 const SERVICES: [&str; 5] = ["db", "backup", "web", "agent", "migrate"];
@@ -251,7 +251,7 @@ impl Shop {
             1 => {
                 cluster.log(format!("the disk of {n} turns read-only"));
                 cluster.nodes[n].executor.is_read_only = true;
-                cluster.input(n, AnyInput::DiskError(Some("read-only file system".into())));
+                cluster.input(n, Input::DiskError(Some("read-only file system".into())));
             }
             2 => {
                 let length = 5_000 + cluster.rng.below(20_000);

@@ -12,7 +12,7 @@ fn a_move_loses_nothing_whatever_fails_meanwhile() {
             let leader = site.leader();
             let to = (from + 1 + site.cluster.rng.below(3) as usize) % NODES;
             if turn % 2 == 0 {
-                let is_accepted = site.ask(Operation::Volume(VolumeRequest::Move {
+                let is_accepted = site.ask(Request::Volume(VolumeRequest::Move {
                     name: NAMES[0].into(),
                     node: id(to).0,
                 }));
@@ -50,7 +50,7 @@ fn a_users_failed_move_does_not_delay_a_drain() {
         let leader = site.leader();
         let to = (0..NODES).find(|n| ![from, leader].contains(n)).unwrap();
         site.are_rounds_blocked = true;
-        assert!(site.ask(Operation::Volume(VolumeRequest::Move {
+        assert!(site.ask(Request::Volume(VolumeRequest::Move {
             name: NAMES[0].into(),
             node: id(to).0,
         })));
@@ -125,7 +125,7 @@ fn a_replica_takes_over_only_as_the_options_allow() {
             site.has_promoted = false;
         }
         let remove = || {
-            Operation::Volume(VolumeRequest::Remove {
+            Request::Volume(VolumeRequest::Remove {
                 name: NAMES[0].into(),
             })
         };
@@ -158,7 +158,7 @@ fn a_failover_is_open_until_it_is_dismissed_or_its_board_returns_and_a_move_is_n
     run_seeds("a_failover_is_open", 2, |seed| {
         let mut site = Site::new(seed, true);
         let to = site.replicas()[0];
-        assert!(site.ask(Operation::Volume(VolumeRequest::Move {
+        assert!(site.ask(Request::Volume(VolumeRequest::Move {
             name: NAMES[0].into(),
             node: id(to).0,
         })));
@@ -171,7 +171,7 @@ fn a_failover_is_open_until_it_is_dismissed_or_its_board_returns_and_a_move_is_n
         assert_eq!(open(&site), [true]);
         if seed % 2 == 0 {
             let name = NAMES[1].into();
-            assert!(site.ask(Operation::Volume(VolumeRequest::Dismiss { name })));
+            assert!(site.ask(Request::Volume(VolumeRequest::Dismiss { name })));
         } else {
             site.switch(to, true);
         }
@@ -217,7 +217,7 @@ fn a_released_copy_is_deleted_although_another_epoch_begins_first() {
         let now = site.cluster.nodes[old].clock(site.cluster.now);
         site.read_only = Some((old, Synced::ago(now, 0)));
         site.cluster
-            .input(old, AnyInput::DiskError(Some("read-only".into())));
+            .input(old, Input::DiskError(Some("read-only".into())));
         assert!(site.promote(replica));
         site.until("the old primary is released", |site| {
             site.record()
@@ -227,7 +227,7 @@ fn a_released_copy_is_deleted_although_another_epoch_begins_first() {
         assert!(site.promote(replica));
         site.run(5_000);
         site.read_only = None;
-        site.cluster.input(old, AnyInput::DiskError(None));
+        site.cluster.input(old, Input::DiskError(None));
         site.settle();
     });
 }

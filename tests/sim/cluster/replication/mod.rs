@@ -16,7 +16,7 @@ use super::node::id;
 use super::operators::Subject;
 use super::wifi::cluster_with_service;
 use crate::single_node::random_spec;
-use skep_control::engine::{AnyInput, Operation, Request};
+use skep_control::engine::{Input, Request};
 use skep_control::model::replication::*;
 use skep_control::model::{
     Availability, COMPOSE_LABEL, Driver, FENCE_LEASE_MS, Mount, RESCHEDULE_LABEL, STACK_LABEL,
@@ -281,7 +281,7 @@ impl Site {
         }
         (0..NODES).for_each(|to| self.send_round(n, to));
         let notes = self.notes(n, orders.values().next());
-        self.cluster.input(n, AnyInput::Notes(notes));
+        self.cluster.input(n, Input::Notes(notes));
         let reports = NAMES
             .iter()
             .zip(&self.nodes[n])
@@ -297,9 +297,9 @@ impl Site {
                 },
             )
         });
-        self.cluster.input(n, AnyInput::Copies(reports.collect()));
+        self.cluster.input(n, Input::Copies(reports.collect()));
         self.cluster
-            .input(n, AnyInput::Volumes(VolumeInventory::new()));
+            .input(n, Input::Volumes(VolumeInventory::new()));
     }
 
     /// Also does the primary's part of an order, once a replica has all its writes.
@@ -523,7 +523,7 @@ impl Site {
     }
 
     /// Returns whether the request was accepted.
-    fn ask(&mut self, operation: Operation) -> bool {
+    fn ask(&mut self, operation: Request) -> bool {
         let leader = self.leader();
         let ticket = self.cluster.submit(leader, operation, Subject::Agent);
         self.run(2 * TICK_MS);
@@ -536,7 +536,7 @@ impl Site {
 
     fn promote(&mut self, n: usize) -> bool {
         self.has_promoted = true;
-        self.ask(Operation::Volume(VolumeRequest::Promote {
+        self.ask(Request::Volume(VolumeRequest::Promote {
             name: NAMES[1].into(),
             node: id(n).0,
             is_dry_run: false,

@@ -128,10 +128,10 @@ impl Site {
             Event::ReplicaFillsUp => {
                 self.full = Some(replica);
                 self.cluster
-                    .input(replica, AnyInput::DiskError(Some("no space".into())));
+                    .input(replica, Input::DiskError(Some("no space".into())));
                 self.run(20_000);
                 self.full = None;
-                self.cluster.input(replica, AnyInput::DiskError(None));
+                self.cluster.input(replica, Input::DiskError(None));
             }
             Event::OldImage => self.return_from_image(primary),
             Event::BadRelease => self.release_and_restore(),
@@ -158,7 +158,7 @@ impl Site {
         });
         self.run(5_000);
         assert!(!self.writers[primary], "the shop sells on old data");
-        assert!(self.ask(Operation::Volume(VolumeRequest::Promote {
+        assert!(self.ask(Request::Volume(VolumeRequest::Promote {
             name: NAMES[0].into(),
             node: String::new(),
             is_dry_run: false,
@@ -212,7 +212,7 @@ impl Site {
         request.sources = sources.collect();
         self.run(10_000);
         let undone = *self.written.last().unwrap();
-        assert!(self.ask(Operation::RestorePoints(request)));
+        assert!(self.ask(Request::RestorePoints(request)));
         self.until("the restore", |site| {
             let writers = (0..NODES).filter(|node| site.writers[*node]);
             let mut primaries = writers.flat_map(|node| &site.nodes[node][0].primary);

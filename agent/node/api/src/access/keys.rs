@@ -7,7 +7,7 @@ use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use skep_backend::{Backend, SwarmRequests, SwarmView};
 use skep_base::error::Result;
-use skep_control::engine::Operation;
+use skep_control::engine::Request;
 use skep_control::model::access_key::{AccessKey, AccessRequest, Role};
 
 pub(crate) fn routes<B: SwarmRequests>(router: &mut Router<B>) {
@@ -43,7 +43,7 @@ async fn change<B: SwarmRequests>(
     done: String,
 ) -> Result<Reply> {
     let caller = call.caller.describe(&call.node).await;
-    call.node.request(Operation::Access(request)).await?;
+    call.node.request(Request::Access(request)).await?;
     log::info!("{caller} {done}");
     Ok(response::no_content())
 }

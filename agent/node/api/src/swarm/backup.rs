@@ -10,7 +10,7 @@ use crate::proxy;
 use hyper::header::HeaderValue;
 use skep_backend::{Backups, Peers, SwarmRequests, SwarmState, SwarmView, System};
 use skep_base::error::{Error, Result};
-use skep_control::engine::{Contact, Operation, RequestReply, View};
+use skep_control::engine::{Contact, Request, RequestReply, View};
 use skep_control::error::LOCKED;
 use skep_control::request::SwarmRestore;
 use skep_control::state::{BACKUP_BYTES_MAX, Backup};
@@ -85,7 +85,7 @@ async fn catch_up<B: Peers>(node: &B) -> bool {
 
 async fn restore<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
     let state = call.bytes(BACKUP_BYTES_MAX).await?;
-    let request = Operation::Restore(parse_restore(call.query.text("init"), &state)?);
+    let request = Request::Restore(parse_restore(call.query.text("init"), &state)?);
     drop(state);
     // A client that disconnects must not stop the restore halfway.
     let (reply_tx, reply) = smol::channel::bounded(1);

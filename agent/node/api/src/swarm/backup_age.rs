@@ -6,7 +6,7 @@ use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use skep_backend::{SwarmRequests, SwarmView};
 use skep_base::error::Result;
-use skep_control::engine::Operation;
+use skep_control::engine::Request;
 use skep_control::model::WallTime;
 use skep_control::model::backup::{CompleteBackup, LastBackup};
 use skep_control::view::VolumeLocation;
@@ -43,7 +43,7 @@ async fn show<B: SwarmView>(call: Call<B>) -> Result<Reply> {
 
 async fn record<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
     let backup: CompleteBackup = call.json().await?;
-    let operation = Operation::LogBackup(Box::new(backup));
+    let operation = Request::LogBackup(Box::new(backup));
     call.node.request(operation).await?;
     Ok(response::no_content())
 }

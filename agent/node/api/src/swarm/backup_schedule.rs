@@ -9,7 +9,7 @@ use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use skep_backend::{SwarmRequests, SwarmView};
 use skep_base::error::Result;
-use skep_control::engine::Operation;
+use skep_control::engine::Request;
 use skep_control::model::nightly::{BACKUPS_DIR, NightlyBackup, NightlyRequest, Schedule, is_url};
 use skep_types::backup::Inventory;
 use skep_types::nightly::{SCHEDULE_PATH, ScheduleChange, ScheduleStatus};
@@ -43,7 +43,7 @@ async fn change<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
         ScheduleChange::Off => NightlyRequest::Off,
         ScheduleChange::Adopt { schedule, fleet } => NightlyRequest::Adopt { schedule, fleet },
     };
-    let operation = Operation::Nightly(Box::new(request));
+    let operation = Request::Nightly(Box::new(request));
     call.node.request(operation).await?;
     show(call).await
 }

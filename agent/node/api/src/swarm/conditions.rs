@@ -8,7 +8,7 @@ use crate::http::router::{RouteTarget, Router};
 use crate::proxy;
 use skep_backend::{Alerts, Peers, SwarmRequests, SwarmView};
 use skep_base::error::{Error, Result};
-use skep_control::engine::Operation;
+use skep_control::engine::Request;
 use skep_control::health::{AlertRequest, AlertSettings, SentAlerts};
 use skep_http::Webhook;
 use skep_types::condition::{ALERT_TEST_PATH, ALERTS_PATH, AlertUrls, CONDITIONS_PATH, Conditions};
@@ -77,11 +77,11 @@ async fn configure<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
     });
     let has_name = has_name.await?;
     if let Some(name) = name.or(default_name.filter(|_| !has_name)) {
-        let request = Operation::Alerts(AlertRequest::Name(name));
+        let request = Request::Alerts(AlertRequest::Name(name));
         call.node.request(request).await?;
     }
     call.node
-        .request(Operation::Alerts(AlertRequest::Configure {
+        .request(Request::Alerts(AlertRequest::Configure {
             webhook,
             heartbeat,
         }))

@@ -11,7 +11,7 @@ use crate::http::router::Router;
 use skep_backend::{Backend, SwarmRequests, SwarmView};
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Kind, Result};
-use skep_control::engine::{Operation, View};
+use skep_control::engine::{Request, View};
 use skep_control::model::TaskState;
 use skep_control::model::data_restore::{
     DataRestore, RestoreOrder, RestorePart, RestorePlan, RestoreStep, StepAnswer,
@@ -56,7 +56,7 @@ async fn forget<B: SwarmRequests>(call: Call<B>) -> Result<Reply> {
 }
 
 async fn order<B: SwarmRequests>(node: &B, order: RestoreOrder) -> Result<()> {
-    let operation = Operation::DataRestore(Box::new(order));
+    let operation = Request::DataRestore(Box::new(order));
     node.request(operation).await.map(drop)
 }
 

@@ -12,7 +12,7 @@ use skep_backend::{Machine, Peers, SwarmRequests, SwarmView, caller};
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Result};
 use skep_base::log_ring::LOG;
-use skep_control::engine::{Contact, Operation};
+use skep_control::engine::{Contact, Request};
 use skep_control::model::NodeId;
 use skep_control::request::RebootStep;
 use skep_types::machine::Shutdown;
@@ -192,7 +192,7 @@ async fn tell_leader<B: Peers + SwarmRequests>(
     };
     let body = super::to_json(&(&id, step));
     match proxy::request_leader(node, Method::POST, REBOOTS_PATH, Some(&body)).await {
-        Ok(None) => node.request(Operation::Reboot(id, step)).await.map(drop),
+        Ok(None) => node.request(Request::Reboot(id, step)).await.map(drop),
         sent => sent.map(drop),
     }
 }
@@ -203,6 +203,6 @@ async fn record_step<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
     refuse_workers(&call)?;
     let body = serde_json::from_slice(&call.bytes(BYTES_MAX).await?);
     let (id, step) = body.map_err(|e| Error::invalid(format!("invalid step of a reboot: {e}")))?;
-    call.node.request(Operation::Reboot(id, step)).await?;
+    call.node.request(Request::Reboot(id, step)).await?;
     Ok(response::no_content())
 }

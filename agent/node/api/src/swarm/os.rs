@@ -11,7 +11,7 @@ use crate::proxy;
 use skep_backend::{OperatingSystem, Peers, Stacks, SwarmRequests, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_base::threads::spawn;
-use skep_control::engine::{Contact, Operation, View};
+use skep_control::engine::{Contact, Request, View};
 use skep_control::model::os::{OsInventory, OsOrder, OsUpdate, Profile};
 use skep_control::model::{Node, NodeState, UpgradeProgress, UpgradeReport};
 use skep_control::request::OsRequest;
@@ -171,7 +171,7 @@ async fn cancel<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
 }
 
 async fn change<B: SwarmRequests>(call: Call<B>, request: OsRequest) -> Result<Reply> {
-    call.node.request(Operation::Os(Box::new(request))).await?;
+    call.node.request(Request::Os(Box::new(request))).await?;
     Ok(response::no_content())
 }
 

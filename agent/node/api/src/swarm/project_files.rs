@@ -5,7 +5,7 @@ use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use skep_backend::SwarmRequests;
 use skep_base::error::{Error, Result};
-use skep_control::engine::Operation;
+use skep_control::engine::Request;
 
 pub(super) fn routes<B: SwarmRequests>(router: &mut Router<B>) {
     router.post("/skep/v1/stacks/{name}/files", keep);
@@ -17,7 +17,7 @@ async fn keep<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
     // The usual decoder ignores the case of keys, and these keys are the names of files.
     let files = serde_json::from_slice(&call.bytes(JSON_BYTES_MAX).await?)
         .map_err(|_| Error::invalid(format!("the files of project {stack} are malformed")))?;
-    let operation = Operation::KeepProjectFiles {
+    let operation = Request::KeepProjectFiles {
         stack,
         files,
         replaces: call.query.flag("replace"),

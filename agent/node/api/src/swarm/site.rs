@@ -11,7 +11,7 @@ use crate::proxy;
 use skep_backend::{Leadership, Peers, SiteLeader, SwarmRequests};
 use skep_base::error::{Error, Result};
 use skep_channel::ORDER_BYTES_MAX;
-use skep_control::engine::Operation;
+use skep_control::engine::Request;
 use skep_control::error::NO_LEADER;
 use skep_control::model::site::SiteRequest;
 use skep_types::site::{BLOB_PATH, ORDER_PATH, REPORT_PATH, SITE_PATH, STATUS_PATH};
@@ -51,7 +51,7 @@ fn change<B: SwarmRequests>(
 ) -> impl Future<Output = Result<Reply>> + use<B> {
     let node = call.node.clone();
     async move {
-        node.request(Operation::Site(Box::new(request))).await?;
+        node.request(Request::Site(Box::new(request))).await?;
         Ok(response::no_content())
     }
 }

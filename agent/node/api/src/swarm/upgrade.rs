@@ -12,7 +12,7 @@ use crate::proxy;
 use skep_backend::{Images, Peers, SwarmRequests, SwarmView, Upgrades};
 use skep_base::error::{Error, Result};
 use skep_base::threads::{BackgroundDrop, spawn, unblock};
-use skep_control::engine::{Contact, Operation};
+use skep_control::engine::{Contact, Request};
 use skep_control::model::{UpgradeOrder, UpgradeReport, UpgradeSpec};
 use skep_control::request::UpgradeRequest;
 use skep_control::upgrade::{Phase, Rollout};
@@ -105,7 +105,7 @@ async fn cancel<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
 }
 
 async fn change<B: SwarmRequests>(call: Call<B>, request: UpgradeRequest) -> Result<Reply> {
-    let request = Operation::Upgrade(Box::new(request));
+    let request = Request::Upgrade(Box::new(request));
     call.node.request(request).await?;
     Ok(response::no_content())
 }

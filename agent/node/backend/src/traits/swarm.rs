@@ -2,7 +2,7 @@
 
 use crate::{Handle, JoinRequest};
 use skep_base::error::Result;
-use skep_control::engine::{Operation, RequestReply, View};
+use skep_control::engine::{Request, RequestReply, View};
 use skep_control::model::{Cluster, TlsDescription};
 
 /// Reads the cluster state as this node knows it.
@@ -18,7 +18,7 @@ pub trait SwarmView: Handle {
 /// Changes the cluster state.
 pub trait SwarmRequests: SwarmView {
     /// Sends a request to the engine. Resolves when the result is durable.
-    fn request(&self, request: impl Into<Operation> + Send) -> later!(Result<RequestReply>);
+    fn request(&self, request: Request) -> later!(Result<RequestReply>);
 }
 
 /// Joins and unlocks a swarm, and describes its CA.

@@ -3,7 +3,7 @@
 use super::Node;
 use skep_backend::{ExportStream, Replicas};
 use skep_base::error::{Error, Result};
-use skep_control::engine::{AnyReply, Operation};
+use skep_control::engine::{Request, RequestReply};
 use skep_control::model::replication::{
     ReplicatedVolume, RestorePoint, RestoreRequest, VolumeReply, VolumeRequest,
 };
@@ -21,10 +21,10 @@ impl Replicas for Node {
         match self
             .subsystems
             .engine
-            .operate(Operation::Volume(request))
+            .request(Request::Volume(request))
             .await?
         {
-            AnyReply::Volume(reply) => Ok(reply),
+            RequestReply::Volume(reply) => Ok(reply),
             other => Err(Error::internal(format!("unexpected reply {other:?}"))),
         }
     }
@@ -57,10 +57,10 @@ impl Replicas for Node {
         match self
             .subsystems
             .engine
-            .operate(Operation::RestorePoints(request))
+            .request(Request::RestorePoints(request))
             .await?
         {
-            AnyReply::Restoring(order, report) => Ok((order, *report)),
+            RequestReply::Restoring(order, report) => Ok((order, *report)),
             other => Err(Error::internal(format!("unexpected reply {other:?}"))),
         }
     }

@@ -3,7 +3,7 @@
 use super::Node;
 use skep_backend::{JoinRequest, Membership, SwarmRequests, SwarmView};
 use skep_base::error::Result;
-use skep_control::engine::{Operation, Request, RequestReply, View};
+use skep_control::engine::{Request, RequestReply, View};
 use skep_control::model::{Cluster, TlsDescription};
 
 impl SwarmView for Node {
@@ -17,8 +17,8 @@ impl SwarmView for Node {
 }
 
 impl SwarmRequests for Node {
-    async fn request(&self, request: impl Into<Operation> + Send) -> Result<RequestReply> {
-        self.perform(request.into()).await
+    async fn request(&self, request: Request) -> Result<RequestReply> {
+        self.perform(request).await
     }
 }
 
@@ -38,14 +38,9 @@ impl Membership for Node {
 }
 
 impl Node {
-    /// Performs an operation, with the local work that some need besides the engine's.
-    async fn perform(&self, operation: Operation) -> Result<RequestReply> {
+    /// Performs a request, with the local work that some need besides the engine's.
+    async fn perform(&self, request: Request) -> Result<RequestReply> {
         let subsystems = &self.subsystems;
-        let request = match operation {
-            Operation::Request(request) => request,
-            Operation::Restore(restore) => return subsystems.swarm.restore(restore, self).await,
-            operation => return subsystems.engine.request(operation).await,
-        };
         if request.publishes() {
             subsystems.condition.refresh_ports().await;
         }
@@ -57,6 +52,7 @@ impl Node {
         }
         match request {
             Request::SwarmInit(init) => subsystems.swarm.init(init).await,
+            Request::Restore(restore) => subsystems.swarm.restore(restore, self).await,
             Request::SwarmLeave { force } => {
                 crate::provision::leave(subsystems.provision.as_ref(), &subsystems.swarm, force)
                     .await

@@ -9,7 +9,7 @@ use crate::metrics::Metrics;
 use skep_base::error::{Error, Result};
 use skep_base::mutex::lock;
 use skep_base::storage::Log;
-use skep_control::engine::{self, AnyInput, Input, OldLogPolicy, Write};
+use skep_control::engine::{self, Input, OldLogPolicy, Write};
 use smol::channel::{Receiver, Sender, bounded};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -95,10 +95,10 @@ fn run(
                 set_error(Some(error.message.clone()));
                 is_logged = true;
             }
-            let disk_error = AnyInput::DiskError(Some(error.message.clone()));
+            let disk_error = Input::DiskError(Some(error.message.clone()));
             let error = for_client(&error.message, QUEUED);
             // Must not block: the engine loop may be waiting for this thread.
-            engine.try_send(Message::input(disk_error));
+            engine.try_send(Message::Input(disk_error));
             engine.try_send(Message::WriteFailed(error));
             std::thread::sleep(RETRY_DELAY);
             if batches.is_closed() && batches.is_empty() {
@@ -107,10 +107,10 @@ fn run(
         }
         if is_logged {
             set_error(None);
-            engine.send_blocking(Message::input(AnyInput::DiskError(None)));
+            engine.send_blocking(Message::Input(Input::DiskError(None)));
             log::info!("the swarm state is being saved again");
         }
-        engine.send_blocking(Message::input(Input::Stored(stored)));
+        engine.send_blocking(Message::Input(Input::Stored(stored)));
     }
 }
 

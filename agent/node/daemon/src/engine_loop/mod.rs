@@ -21,9 +21,7 @@ use skep_backend::{Event, EventKind, EventLog};
 use skep_base::clock::monotonic;
 use skep_base::error::{Error, Result};
 use skep_control::discovery::Routes;
-use skep_control::engine::{
-    AnyEffects, AnyInput, Engine, Input, KeySource, LogKeys, Operation, Ticket,
-};
+use skep_control::engine::{Effects, Engine, Input, KeySource, LogKeys, Request, Ticket};
 use skep_control::model::{Event as ModelEvent, Millis, Network};
 use skep_control::worker::{Observation, Step};
 use skep_executor::Executor;
@@ -148,7 +146,7 @@ impl EngineLoop {
             let message = match inbox.next(self.next_wake()) {
                 Next::Message(message) => *message,
                 Next::Observation(observation) => Message::Input(self.observed(*observation)),
-                Next::Wake => Message::input(Input::Wake),
+                Next::Wake => Message::Input(Input::Wake),
                 Next::Closed => Message::Stop,
             };
             match message {
@@ -173,7 +171,7 @@ impl EngineLoop {
 
     /// Gives a request to the engine, unless its change would wait for a failing disk and then take
     /// effect long after the caller has given up.
-    fn submit(&mut self, request: Operation, caller: String, reply_tx: ReplySender) {
+    fn submit(&mut self, request: Request, caller: String, reply_tx: ReplySender) {
         if let Some(error) = self.log_writer.refusal()
             && self.engine.view().is_leader()
         {
@@ -182,7 +180,11 @@ impl EngineLoop {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
         self.pending.insert(ticket, reply_tx);
-        self.step(AnyInput::Ordered(ticket, request, caller));
+        self.step(Input::Request {
+            ticket,
+            request,
+            caller,
+        });
     }
 
     fn unlock(&mut self, keys: &LogKeys, node: Arc<NodeKey>) -> Result<()> {
@@ -208,11 +210,11 @@ impl EngineLoop {
     }
 
     /// Returns the engine's input for an observation of the executor.
-    fn observed(&self, observation: Observation) -> AnyInput {
+    fn observed(&self, observation: Observation) -> Input {
         match &observation {
             Observation::Prepared { task, .. } => {
                 let ports = self.executor.exposed_ports(task);
-                AnyInput::Prepared(observation, ports)
+                Input::Prepared(observation, ports)
             }
             _ => Input::Observed(observation).into(),
         }
@@ -235,14 +237,14 @@ impl EngineLoop {
     }
 
     /// Runs one step of the engine at the current time, and applies its effects.
-    fn step(&mut self, input: impl Into<AnyInput>) {
+    fn step(&mut self, input: Input) {
         let started = Instant::now();
         let wall = skep_executor::now();
         let effects = self.engine.handle(monotonic(), wall, input.into());
         self.metrics.record_step(started.elapsed());
         self.sync_lease();
         self.sync_priority();
-        let AnyEffects {
+        let Effects {
             routes,
             steps,
             writes,
@@ -256,7 +258,6 @@ impl EngineLoop {
             lock,
             rekeyed,
             wake_at,
-            ..
         } = effects;
         self.wake_at = wake_at;
         let underlay = self.changed_underlay();

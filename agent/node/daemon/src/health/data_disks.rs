@@ -8,7 +8,7 @@ use crate::engine_handle::{EngineHandle, Message};
 use skep_base::clock::with_timeout;
 use skep_base::reactor::Timer;
 use skep_base::threads::{Task, spawn, unblock};
-use skep_control::engine::AnyInput;
+use skep_control::engine::Input;
 use skep_control::model::data_report::DiskFault;
 use skep_executor::Executor;
 use std::collections::BTreeMap;
@@ -103,8 +103,8 @@ pub(crate) async fn watch_data_disks(engine: EngineHandle, executor: Executor) {
         }
         if failed != reported {
             reported.clone_from(&failed);
-            let input = AnyInput::FailedDisks(failed);
-            engine.send(Message::input(input)).await;
+            let input = Input::FailedDisks(failed);
+            engine.send(Message::Input(input)).await;
         }
         Timer::next_tick(INTERVAL).await;
     }

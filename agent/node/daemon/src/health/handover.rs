@@ -80,7 +80,7 @@ pub(crate) async fn adopt(health: &Health, sent: SentAlerts) -> Result<()> {
     };
     if let Some(request) = request {
         let engine = &health.engine;
-        engine.request(Operation::Alerts(request)).await?;
+        engine.request(Request::Alerts(request)).await?;
     }
     Ok(())
 }

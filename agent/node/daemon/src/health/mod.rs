@@ -24,7 +24,7 @@ use skep_base::error::Result;
 use skep_base::mutex::lock;
 use skep_base::reactor::Timer;
 use skep_base::threads::{Task, spawn};
-use skep_control::engine::{Operation, View};
+use skep_control::engine::{Request, View};
 use skep_control::health::{
     AgentFaults, AlertSettings, INTERVAL_MS, Kind, Monitor, Notifier, Sensors,
 };
@@ -201,7 +201,7 @@ async fn save(health: Arc<Health>) {
     let Some(request) = lock(&health.notifier).unsaved() else {
         return;
     };
-    if let Err(error) = health.engine.request(Operation::Alerts(request)).await {
+    if let Err(error) = health.engine.request(Request::Alerts(request)).await {
         log::debug!("failed to store which alerts were sent: {error}");
     }
 }

@@ -4,7 +4,7 @@
 use super::*;
 use crate::engine_handle::Message;
 use skep_backend::{Images, SwarmView, System};
-use skep_control::engine::AnyInput;
+use skep_control::engine::Input;
 use skep_control::health::{AgentFaults, AgentWarning};
 
 /// It shares its wake-up with the sensors'.
@@ -20,9 +20,7 @@ impl Health {
         let faults = AgentFaults::of(warnings);
         let mut published = self.agent_faults.lock().await;
         if *published != faults {
-            self.engine
-                .send(Message::input(AnyInput::Agent(faults)))
-                .await;
+            self.engine.send(Message::Input(Input::Agent(faults))).await;
             *published = faults;
         }
     }

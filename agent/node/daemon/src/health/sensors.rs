@@ -8,7 +8,7 @@ use super::*;
 use crate::engine_handle::Message;
 use skep_base::machine::{self, VoltageAlarm};
 use skep_base::threads::unblock;
-use skep_control::engine::AnyInput;
+use skep_control::engine::Input;
 use skep_control::health::Reading;
 use std::time::Instant;
 
@@ -74,7 +74,7 @@ async fn report(
         let error = was_failed.then(|| format!("{}: {failure}", health.data_dir));
         health
             .engine
-            .send(Message::input(AnyInput::DiskError(error)))
+            .send(Message::Input(Input::DiskError(error)))
             .await;
     }
     reading.refuses_writes |= lock(&health.write_error).is_some();
@@ -82,7 +82,7 @@ async fn report(
     if let Some(faults) = faults {
         health
             .engine
-            .send(Message::input(AnyInput::Machine(faults)))
+            .send(Message::Input(Input::Machine(faults)))
             .await;
     }
 }

@@ -16,7 +16,7 @@ use skep_control::distribution::authorization::{
 };
 use skep_control::engine::{Contact, View};
 use skep_control::model::{Millis, NodeId, WORKER_ACCESS_REMEDY, WorkerAccess};
-use skep_control::wire::{AnyStream, Peer};
+use skep_control::wire::{Peer, StreamKind};
 use skep_images::{Digest, Reference, named_in};
 use skep_transport::Stream;
 use smol::io::AsyncReadExt as _;
@@ -245,7 +245,7 @@ impl ImageSharing {
         let Some(transport) = self.shared.endpoint.transport() else {
             return Ok(None);
         };
-        let stream = transport.open_stream(&leader, AnyStream::Image).await;
+        let stream = transport.open_stream(&leader, StreamKind::Image).await;
         let mut stream = stream.map_err(io::Error::other)?;
         with_timeout(
             RESPONSE_TIMEOUT,

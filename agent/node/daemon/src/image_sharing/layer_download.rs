@@ -13,7 +13,7 @@ use skep_control::distribution::scheduler::{
     DownloadAction, Downloader, PartRequest, PartResponse, PartSet,
 };
 use skep_control::model::NodeId;
-use skep_control::wire::AnyStream;
+use skep_control::wire::StreamKind;
 use skep_images::{CHUNK_BYTES_MAX, Digest, PART_BYTES, Partial};
 use skep_transport::Stream;
 use smol::Timer;
@@ -186,7 +186,7 @@ impl ImageSharing {
         let Some(transport) = self.shared.endpoint.transport() else {
             return Err(PartError::Remote("its address is unknown".into()));
         };
-        let opened = transport.open_stream(&contact, AnyStream::Image).await;
+        let opened = transport.open_stream(&contact, StreamKind::Image).await;
         let mut stream = opened.map_err(|e| PartError::Remote(e.message))?;
         let layer = download.layer;
         let insists = request.insists;

@@ -10,7 +10,7 @@ use skep_control::distribution::scheduler::designated_holder;
 use skep_control::engine::{Contact, View};
 use skep_control::gossip::Record;
 use skep_control::model::{NodeId, WORKER_ACCESS_REMEDY, WorkerAccess};
-use skep_control::wire::AnyStream;
+use skep_control::wire::StreamKind;
 use skep_images::{Digest, Distribution, Reference, unpacked};
 use smol::channel::bounded;
 use std::collections::BTreeMap;
@@ -283,7 +283,7 @@ impl ImageSharing {
             .transport()
             .ok_or(io::ErrorKind::NotConnected)?;
         let exchange = async {
-            let stream = transport.open_stream(node, AnyStream::Image).await;
+            let stream = transport.open_stream(node, StreamKind::Image).await;
             let mut stream = stream.map_err(io::Error::other)?;
             with_timeout(RESPONSE_TIMEOUT, write_message(&mut stream, request)).await?;
             with_timeout(timeout, read_message(&mut stream, max)).await

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Result};
 use skep_base::threads::unblock;
-use skep_control::engine::Operation;
+use skep_control::engine::Request;
 use skep_control::model::{ImageTag, NodeId, NodeRole, WORKER_ACCESS_REMEDY, WorkerAccess};
 use skep_control::wire::Peer;
 use skep_images::{Digest, Distribution, Reference};
@@ -146,7 +146,7 @@ impl ImageSharing {
     }
 
     async fn record_tag(&self, node: NodeId, tag: String, image: Digest) -> Option<()> {
-        let operation = Operation::TagImage(tag, ImageTag::new(image.to_string(), node));
+        let operation = Request::TagImage(tag, ImageTag::new(image.to_string(), node));
         let reply = with_timeout(RECORD_TIMEOUT, self.shared.engine.request(operation));
         reply.await?.ok().map(drop)
     }

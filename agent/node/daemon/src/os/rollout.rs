@@ -3,7 +3,7 @@
 use super::System;
 use crate::upgrade::Driver;
 use skep_base::error::Result;
-use skep_control::engine::{Contact, Operation, View};
+use skep_control::engine::{Contact, Request, View};
 use skep_control::model::os::{OsOrder, OsUpdate};
 use skep_control::model::{NodeId, Upgrade, UpgradeNodes, UpgradeReport};
 use skep_control::request::OsRequest;
@@ -44,8 +44,8 @@ impl Driver for OsDriver {
         rollout.advance(answers, unchanged_ms)
     }
 
-    fn store(rollout: &OsRollout, version: u64, nodes: UpgradeNodes) -> Operation {
-        Operation::Os(Box::new(OsRequest::Advance {
+    fn store(rollout: &OsRollout, version: u64, nodes: UpgradeNodes) -> Request {
+        Request::Os(Box::new(OsRequest::Advance {
             version,
             nodes,
             excused: rollout.excused.clone(),

@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use skep_base::error::{Error, Result};
 use skep_base::mutex::lock;
 use skep_base::{clock, disk, mirror, threads};
-use skep_control::engine::AnyInput;
+use skep_control::engine::Input;
 use skep_control::model::replication::{
     Adoption, CopyReport, CopyReports, Epoch, Handover, Holdings, PointOrder, PointPolicy,
     Position, Promotion, ReplicatedVolume, Step, StorageNotes, Synced,
@@ -345,8 +345,8 @@ impl Replication {
     async fn supervise(self) {
         loop {
             let (reports, notes, has_errors) = self.reconcile();
-            for input in [AnyInput::Notes(notes), AnyInput::Copies(reports)] {
-                self.shared.engine.send(Message::input(input)).await;
+            for input in [Input::Notes(notes), Input::Copies(reports)] {
+                self.shared.engine.send(Message::Input(input)).await;
             }
             if has_errors {
                 clock::with_timeout(RETRY, self.shared.wake.wait()).await;

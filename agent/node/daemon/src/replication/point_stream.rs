@@ -8,7 +8,7 @@ use super::pipe::Pipe;
 use super::sender::Link;
 use super::*;
 use skep_control::model::replication::{PointLabel, PointSource};
-use skep_control::wire::AnyStream;
+use skep_control::wire::StreamKind;
 use skep_executor::StagedFiles;
 use std::io::{self, Read, Write};
 
@@ -247,7 +247,7 @@ impl Replication {
         let both = contact.await.zip(self.shared.endpoint.transport());
         let (contact, transport) =
             both.ok_or_else(|| Error::unavailable("its node is not reachable"))?;
-        let mut pipe = Pipe::new(transport.open_stream(&contact, AnyStream::Point).await?);
+        let mut pipe = Pipe::new(transport.open_stream(&contact, StreamKind::Point).await?);
         let json = serde_json::to_vec(request).map_err(io::Error::other)?;
         threads::unblock(move || {
             write_frame(&mut pipe, &json)?;

@@ -5,7 +5,7 @@ use super::sender::Link;
 use super::*;
 use skep_control::engine::Contact;
 use skep_control::model::replication::{Fault, LinkReport, duration};
-use skep_control::wire::AnyStream;
+use skep_control::wire::StreamKind;
 use skep_executor::Frozen;
 use skep_replica::{Check, Outcome, Pause, RoundError, Source};
 use smol::future::{block_on, or};
@@ -170,7 +170,7 @@ impl Rounds {
         let (contact, transport) =
             both.ok_or_else(|| Error::unavailable("its node is not reachable"))?;
         Ok(Pipe::new(
-            transport.open_stream(&contact, AnyStream::Round).await?,
+            transport.open_stream(&contact, StreamKind::Round).await?,
         ))
     }
 

@@ -6,7 +6,7 @@ use backon::{ConstantBuilder, Retryable as _};
 use skep_base::error::Result;
 use skep_base::mutex::lock;
 use skep_base::threads::spawn;
-use skep_control::engine::Operation;
+use skep_control::engine::Request;
 use skep_control::model::site::{Command, CommandResult, CommandState, SiteRequest};
 use smol::Timer;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ const RECORD_RETRIES: ConstantBuilder = ConstantBuilder::new()
     .with_max_times(4);
 
 async fn request(leadership: &SiteLeadership, request: SiteRequest) -> Result<()> {
-    let operation = Operation::Site(Box::new(request));
+    let operation = Request::Site(Box::new(request));
     leadership.engine.request(operation).await.map(drop)
 }
 

@@ -40,7 +40,7 @@ use skep_base::clock::monotonic;
 use skep_base::error::{Error, Result};
 use skep_base::mutex::lock;
 use skep_base::threads::{spawn, unblock};
-use skep_control::engine::{Operation, View};
+use skep_control::engine::{Request, View};
 use skep_control::model::Millis;
 use skep_control::model::site::{Progress, Site, SiteRequest, Stage};
 use skep_control::sites::{Action, Kind, Poller};
@@ -227,7 +227,7 @@ async fn lead(leadership: &Arc<SiteLeadership>) {
 
 async fn make_keys(leadership: &SiteLeadership) -> Result<()> {
     let request = SiteRequest::Keys(skep_channel::new_key_pair().map_err(Error::internal)?);
-    let operation = Operation::Site(Box::new(request));
+    let operation = Request::Site(Box::new(request));
     leadership.engine.request(operation).await.map(drop)
 }
 
@@ -285,7 +285,7 @@ async fn store(leadership: &SiteLeadership, snapshot: &Snapshot, mut progress: P
 /// Sends a request to the engine, unless it would change nothing in `site`.
 async fn change(leadership: &SiteLeadership, site: &Site, request: SiteRequest) -> Result<()> {
     if Site::after(Some(site.clone()), request.clone())?.as_ref() != Some(site) {
-        let operation = Operation::Site(Box::new(request));
+        let operation = Request::Site(Box::new(request));
         leadership.engine.request(operation).await?;
     }
     Ok(())

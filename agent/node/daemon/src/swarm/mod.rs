@@ -32,7 +32,7 @@ use super::secrets::SecretTransfer;
 use skep_backend::PeerStream;
 use skep_base::error::{Error, Result};
 use skep_base::mutex::lock;
-use skep_control::engine::{AnyInput, Request, RequestReply, Trust};
+use skep_control::engine::{Input, Request, RequestReply, Trust};
 use skep_control::membership::removal::RemovalDetector;
 use skep_control::membership::renewal::RenewalSchedule;
 use skep_control::model::{Labels, NodeDescription};
@@ -230,8 +230,8 @@ impl Swarm {
         let _ = self.shared.renewal_wake.0.try_send(());
     }
 
-    async fn send_input(&self, input: impl Into<AnyInput>) {
-        self.shared.engine.send(Message::input(input)).await;
+    async fn send_input(&self, input: Input) {
+        self.shared.engine.send(Message::Input(input)).await;
     }
 }
 

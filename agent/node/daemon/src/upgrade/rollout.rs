@@ -7,7 +7,7 @@ use skep_base::clock::monotonic;
 use skep_base::error::Result;
 use skep_base::threads::spawn;
 use skep_control::distribution::authorization::Grant;
-use skep_control::engine::{Contact, Operation, View};
+use skep_control::engine::{Contact, Request, View};
 use skep_control::model::{Millis, NodeId, Upgrade, UpgradeNodes, UpgradeOrder, UpgradeReport};
 use skep_control::request::UpgradeRequest;
 use skep_control::upgrade::{Answer, Rollout};
@@ -36,7 +36,7 @@ pub(crate) trait Driver: Clone + Send + Sync + 'static {
         answers: &BTreeMap<NodeId, Answer>,
         unchanged_ms: u64,
     ) -> Option<UpgradeNodes>;
-    fn store(rollout: &Self::Rollout, version: u64, nodes: UpgradeNodes) -> Operation;
+    fn store(rollout: &Self::Rollout, version: u64, nodes: UpgradeNodes) -> Request;
     /// `to` is `None` for this node.
     fn deliver(
         &self,
@@ -73,8 +73,8 @@ impl Driver for Arc<Upgrader> {
         rollout.advance(answers)
     }
 
-    fn store(_rollout: &Rollout, version: u64, nodes: UpgradeNodes) -> Operation {
-        Operation::Upgrade(Box::new(UpgradeRequest::Advance { version, nodes }))
+    fn store(_rollout: &Rollout, version: u64, nodes: UpgradeNodes) -> Request {
+        Request::Upgrade(Box::new(UpgradeRequest::Advance { version, nodes }))
     }
 
     async fn deliver(&self, to: Option<Contact>, order: UpgradeOrder) -> Result<UpgradeReport> {

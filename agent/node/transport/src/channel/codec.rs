@@ -1,5 +1,5 @@
 //! Stream framing: a 4-byte little-endian length followed by a postcard payload. The first frame of
-//! a stream is its hello: the protocol version and an [`AnyStream`].
+//! a stream is its hello: the protocol version and an [`StreamKind`].
 
 use super::send_queue::Frame;
 use crate::limits::{HELLO_MAX, READ_BUFFER_INITIAL, READ_TIMEOUT};
@@ -7,7 +7,8 @@ use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use skep_base::clock::with_timeout_or_else;
-use skep_control::wire::{AnyStream, DecodeError, FRAME_MAX, VERSION};
+use skep_control::codec::DecodeError;
+use skep_control::wire::{FRAME_MAX, StreamKind, VERSION};
 use std::fmt;
 use std::time::Duration;
 
@@ -123,7 +124,7 @@ pub(crate) fn decode<T: DeserializeOwned>(
 pub(crate) async fn write_hello(
     stream: &mut SendStream,
     version: u16,
-    kind: AnyStream,
+    kind: StreamKind,
 ) -> Result<(), FrameError> {
     let frame = encode(&(version, kind)).ok_or(FrameError::Malformed("hello"))?;
     write(stream, &frame).await
@@ -137,7 +138,7 @@ pub(crate) async fn write(stream: &mut SendStream, frame: &[u8]) -> Result<(), F
 }
 
 /// Reads a stream's first frame, with a timeout, and returns the stream kind.
-pub(crate) async fn read_hello(stream: &mut RecvStream) -> Result<AnyStream, FrameError> {
+pub(crate) async fn read_hello(stream: &mut RecvStream) -> Result<StreamKind, FrameError> {
     let bytes = with_timeout(READ_TIMEOUT, read(stream, |_| HELLO_MAX)).await?;
     let bytes = bytes.ok_or(FrameError::Truncated)?;
     let (version, kind) =
@@ -229,7 +230,12 @@ mod compat {
 
     #[test]
     fn reads_format_1() {
-        skep_compat::postcard::<skep_control::wire::Hello>("stream-hello");
+        #[derive(serde::Serialize, serde::Deserialize)]
+        struct Hello {
+            version: u16,
+            kind: super::StreamKind,
+        }
+        skep_compat::postcard::<Hello>("stream-hello");
         skep_compat::bytes("stream-frame", &encode(&"payload").unwrap());
     }
 }

@@ -13,8 +13,9 @@ use super::{PeerEntry, superseded};
 use crate::channel::codec::{self, FrameError};
 use crate::{Event, Shared, limits, lock};
 use quinn::{RecvStream, SendStream};
+use skep_control::codec::DecodeError;
 use skep_control::model::NodeRole;
-use skep_control::wire::{AnyMessage, AnyStream, Channel, DecodeError, FRAME_MAX};
+use skep_control::wire::{Channel, FRAME_MAX, Message, StreamKind, TransportEvent};
 use smol::Timer;
 use smol::future::or;
 use std::sync::Arc;
@@ -130,7 +131,7 @@ async fn open_bi(shared: &Arc<Shared>, link: &Arc<Link>, channel: Channel) -> Op
     let accepted = async {
         let (mut send, mut receive) = opened.await?;
         send_hello(link, channel, &mut send).await?;
-        if codec::read_hello(&mut receive).await? == AnyStream::Exchange(channel) {
+        if codec::read_hello(&mut receive).await? == StreamKind::Exchange(channel) {
             Ok((send, receive))
         } else {
             Err(FrameError::Malformed("hello"))
@@ -176,7 +177,7 @@ async fn send_hello(
     send: &mut SendStream,
 ) -> Result<(), FrameError> {
     let _ = send.set_priority(priority(channel));
-    codec::write_hello(send, link.version, AnyStream::Exchange(channel)).await
+    codec::write_hello(send, link.version, StreamKind::Exchange(channel)).await
 }
 
 /// Sends a large message on its own stream if the channel does not need ordering. Returns the
@@ -232,7 +233,7 @@ async fn read_messages(shared: &Shared, link: &Link, channel: Channel, mut strea
     loop {
         match read_message(link, channel, &mut stream).await {
             Ok(None) => return,
-            Ok(Some(message)) if !message.belongs_on(channel) => {
+            Ok(Some(message)) if !channel.carries(&message) => {
                 return link.close_for_violation(&format!(
                     "received a message for another channel on {channel:?}"
                 ));
@@ -245,7 +246,9 @@ async fn read_messages(shared: &Shared, link: &Link, channel: Channel, mut strea
             }
             Ok(Some(message)) => {
                 let from = link.peer();
-                shared.emit(Event::Received { from, message }).await;
+                shared
+                    .emit(Event::Engine(TransportEvent::Received { from, message }))
+                    .await;
             }
             // Skip message kinds from newer versions.
             Err(error @ FrameError::UnknownMessage(_)) => {
@@ -260,7 +263,7 @@ async fn read_message(
     link: &Link,
     channel: Channel,
     stream: &mut RecvStream,
-) -> Result<Option<AnyMessage>, FrameError> {
+) -> Result<Option<Message>, FrameError> {
     let Some(length) = codec::read_length(stream).await? else {
         return Ok(None);
     };
@@ -274,7 +277,7 @@ async fn read_message(
         None
     };
     let bytes = codec::read_body(stream, length).await?;
-    match AnyMessage::read(&bytes) {
+    match Message::read(&bytes) {
         Ok(message) => Ok(Some(message)),
         Err(DecodeError::Unknown(kind)) => Err(FrameError::UnknownMessage(kind)),
         Err(DecodeError::Garbage) => Err(FrameError::Malformed("message")),

@@ -12,7 +12,7 @@ use crate::{Event, Shared, join, limits, overlay_datagrams, tls};
 use quinn::{Connection, ConnectionError, RecvStream, SendStream, TransportErrorCode, VarInt};
 use rustls::pki_types::CertificateDer;
 use skep_control::model::{NodeId, NodeRole};
-use skep_control::wire::{AnyStream, Channel, Peer, TransportEvent};
+use skep_control::wire::{Channel, Peer, StreamKind, TransportEvent};
 use smol::Timer;
 use smol::future::{or, zip};
 use smol::lock::{OnceCell, Semaphore};
@@ -245,7 +245,7 @@ impl Link {
     }
 
     /// Closes the connection because the peer's role may not open this kind of stream.
-    fn reject_kind(&self, kind: AnyStream) {
+    fn reject_kind(&self, kind: StreamKind) {
         self.close_for_violation(&format!("a {:?} may not open {kind:?}", self.role));
     }
 
@@ -316,7 +316,7 @@ async fn accept_uni_streams(shared: &Arc<Shared>, link: &Arc<Link>) {
         skep_base::threads::spawn(async move {
             match codec::read_hello(&mut stream).await {
                 Ok(kind) if !kind.may_open(Some(link.role)) => link.reject_kind(kind),
-                Ok(AnyStream::Messages(channel)) => {
+                Ok(StreamKind::Messages(channel)) => {
                     channels::spawn_reader(&shared, &link, channel, stream)
                 }
                 Ok(kind) => {
@@ -353,44 +353,44 @@ async fn serve(
     let guard = StreamGuard::new(link.clone());
     match codec::read_hello(&mut receive).await {
         Ok(kind) if !kind.may_open(Some(link.role)) => link.reject_kind(kind),
-        Ok(AnyStream::Exchange(channel)) => {
+        Ok(StreamKind::Exchange(channel)) => {
             channels::accept_bi(shared, &link, channel, (send, receive)).await;
         }
-        Ok(AnyStream::Api) => {
+        Ok(StreamKind::Api) => {
             let stream = Stream::new(send, receive, guard);
             let from = link.peer();
             shared.emit(Event::Api { from, stream }).await;
         }
-        Ok(AnyStream::File) => {
+        Ok(StreamKind::File) => {
             let stream = Stream::new(send, receive, guard);
             let from = link.peer();
             shared.emit(Event::File { from, stream }).await;
         }
-        Ok(AnyStream::Image) => {
+        Ok(StreamKind::Image) => {
             // Control traffic has priority over image transfers.
             let _ = send.set_priority(limits::IMAGE_PRIORITY);
             let stream = Stream::new(send, receive, guard);
             let from = link.peer();
             shared.emit(Event::Image { from, stream }).await;
         }
-        Ok(AnyStream::Round) => {
+        Ok(StreamKind::Round) => {
             let stream = Stream::new(send, receive, guard);
             let from = link.peer();
             shared.emit(Event::Round { from, stream }).await;
         }
-        Ok(AnyStream::Point) => {
+        Ok(StreamKind::Point) => {
             let _ = send.set_priority(limits::IMAGE_PRIORITY);
             let stream = Stream::new(send, receive, guard);
             let from = link.peer();
             shared.emit(Event::Point { from, stream }).await;
         }
-        Ok(AnyStream::Join) => {
+        Ok(StreamKind::Join) => {
             let from = link.remote();
             if let Err(error) = join::serve(shared, from, &mut send, &mut receive).await {
                 handle_stream_error(&link, Some(&mut send), &mut receive, error);
             }
         }
-        Ok(AnyStream::Frames) => overlay_datagrams::dial_back(shared, &link).await,
+        Ok(StreamKind::Frames) => overlay_datagrams::dial_back(shared, &link).await,
         Ok(kind) => link.close_for_violation(&format!("{kind:?} requires a unidirectional stream")),
         Err(error) => handle_stream_error(&link, Some(&mut send), &mut receive, error),
     }

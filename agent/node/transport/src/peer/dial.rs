@@ -11,7 +11,7 @@ use rustls::pki_types::CertificateDer;
 use skep_base::backoff::Backoff;
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Result};
-use skep_control::wire::{AnyStream, Contact};
+use skep_control::wire::{Contact, StreamKind};
 use smol::Timer;
 use smol::future::or;
 use std::net::SocketAddr;
@@ -200,7 +200,7 @@ fn handshake_error(shared: &Shared, name: &str, error: &ConnectionError) -> Erro
 }
 
 /// Opens a bidirectional stream to a node, connecting first if necessary.
-pub(crate) async fn open(shared: &Arc<Shared>, to: &Contact, kind: AnyStream) -> Result<Stream> {
+pub(crate) async fn open(shared: &Arc<Shared>, to: &Contact, kind: StreamKind) -> Result<Stream> {
     let unreachable = |reason: &str| {
         Error::unavailable(format!(
             "node {} at {} cannot be reached: {reason}",
@@ -215,7 +215,7 @@ pub(crate) async fn open(shared: &Arc<Shared>, to: &Contact, kind: AnyStream) ->
         let guard = StreamGuard::new(link.clone());
         let streams = link.connection.open_bi().await;
         let (mut send, receive) = streams.map_err(|e| unreachable(&e.to_string()))?;
-        if matches!(kind, AnyStream::Round | AnyStream::Point) {
+        if matches!(kind, StreamKind::Round | StreamKind::Point) {
             let _ = send.set_priority(limits::IMAGE_PRIORITY);
         }
         let hello = codec::write_hello(&mut send, link.version, kind).await;

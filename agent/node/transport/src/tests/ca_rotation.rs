@@ -26,13 +26,13 @@ async fn is_trusted(old: &RootCa, manager: &Node) -> bool {
     let to = with_timeout(
         stale
             .transport
-            .open_stream(&manager.contact(), AnyStream::Api),
+            .open_stream(&manager.contact(), StreamKind::Api),
     )
     .await;
     let from = with_timeout(
         manager
             .transport
-            .open_stream(&other.contact(), AnyStream::Api),
+            .open_stream(&other.contact(), StreamKind::Api),
     )
     .await;
     assert_eq!(to.is_ok(), from.is_ok());
@@ -75,7 +75,7 @@ fn an_externally_signed_ca_does_not_make_its_issuer_trusted() {
         let foreign = Node::new(&outside, NodeRole::Manager);
         let opened = with_timeout(
             one.transport
-                .open_stream(&foreign.contact(), AnyStream::Api),
+                .open_stream(&foreign.contact(), StreamKind::Api),
         )
         .await;
         assert!(opened.is_err());

@@ -19,7 +19,7 @@ async fn raw_pair() -> (Node, Node, Connection) {
     (manager, worker, connection)
 }
 
-async fn read_kind(stream: &mut RecvStream) -> AnyStream {
+async fn read_kind(stream: &mut RecvStream) -> StreamKind {
     with_timeout(crate::channel::codec::read_hello(stream))
         .await
         .expect("a hello")
@@ -45,7 +45,7 @@ fn reports_and_digests_are_answered_on_the_same_stream() {
         let (manager, worker, connection) = raw_pair().await;
         for (channel, reply, message) in bi_samples() {
             let (mut send, mut receive) = connection.open_bi().await.expect("opens");
-            let kind = AnyStream::Exchange(channel);
+            let kind = StreamKind::Exchange(channel);
             crate::channel::codec::write_hello(&mut send, 1, kind)
                 .await
                 .expect("writes");
@@ -68,7 +68,7 @@ fn the_first_sender_opens_a_bidirectional_stream_and_reads_replies() {
             manager.transport.send(&worker.contact(), message.clone());
             let (mut send, mut receive) =
                 with_timeout(connection.accept_bi()).await.expect("opens");
-            let kind = AnyStream::Exchange(channel);
+            let kind = StreamKind::Exchange(channel);
             assert_eq!(read_kind(&mut receive).await, kind);
             crate::channel::codec::write_hello(&mut send, 1, kind)
                 .await
@@ -91,11 +91,11 @@ fn gossip_updates_and_consensus_use_unidirectional_streams() {
         ] {
             manager.transport.send(&worker.contact(), message.clone());
             let mut receive = with_timeout(connection.accept_uni()).await.expect("opens");
-            assert_eq!(read_kind(&mut receive).await, AnyStream::Messages(channel));
+            assert_eq!(read_kind(&mut receive).await, StreamKind::Messages(channel));
             assert_eq!(next_message(&mut receive).await, message);
         }
         let (mut send, _receive) = connection.open_bi().await.expect("opens");
-        let kind = AnyStream::Exchange(Channel::Consensus);
+        let kind = StreamKind::Exchange(Channel::Consensus);
         crate::channel::codec::write_hello(&mut send, 1, kind)
             .await
             .expect("writes");
@@ -119,7 +119,10 @@ fn lanes_fall_back_to_unidirectional_streams_if_the_peer_refuses() {
             receive.stop(code).expect("stops");
             send.reset(code).expect("resets");
             let mut receive = with_timeout(connection.accept_uni()).await.expect("opens");
-            assert_eq!(read_kind(&mut receive).await, AnyStream::Messages(fallback));
+            assert_eq!(
+                read_kind(&mut receive).await,
+                StreamKind::Messages(fallback)
+            );
             assert_eq!(next_message(&mut receive).await, message);
         }
     });
@@ -142,7 +145,7 @@ fn assignments_are_sent_when_terminals_use_all_bidirectional_streams() {
         let mut receive = with_timeout(connection.accept_uni()).await.expect("opens");
         assert_eq!(
             read_kind(&mut receive).await,
-            AnyStream::Messages(Channel::Control)
+            StreamKind::Messages(Channel::Control)
         );
         assert_eq!(next_message(&mut receive).await, reported(1));
     });

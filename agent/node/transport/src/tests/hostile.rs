@@ -23,28 +23,28 @@ async fn close_reason_for(role: NodeRole, bytes: &[u8], end: bool) -> String {
     reason
 }
 
-fn hello(kind: AnyStream) -> Vec<u8> {
+fn hello(kind: StreamKind) -> Vec<u8> {
     crate::channel::codec::encode(&(skep_control::wire::VERSION, kind)).unwrap()
 }
 
-fn hello_then(kind: AnyStream, bytes: &[u8]) -> Vec<u8> {
+fn hello_then(kind: StreamKind, bytes: &[u8]) -> Vec<u8> {
     [&hello(kind), bytes].concat()
 }
 
 #[test]
 fn messages_not_allowed_for_the_role_or_lane_close_the_connection() {
     smol::future::block_on(async {
-        let kind = AnyStream::Messages(Channel::Consensus);
+        let kind = StreamKind::Messages(Channel::Consensus);
         let reason = close_reason_for(NodeRole::Worker, &hello(kind), false).await;
         assert!(reason.contains("Worker may not open"), "{reason}");
-        let control = AnyStream::Messages(Channel::Control);
+        let control = StreamKind::Messages(Channel::Control);
         let forged = crate::channel::codec::encode(&reported(1)).expect("encodes");
         let reason = close_reason_for(NodeRole::Worker, &hello_then(control, &forged), false).await;
         assert!(
             reason.contains("Worker may not send that message"),
             "{reason}"
         );
-        let gossip = AnyStream::Messages(Channel::Gossip);
+        let gossip = StreamKind::Messages(Channel::Gossip);
         let reason = close_reason_for(NodeRole::Manager, &hello_then(gossip, &forged), false).await;
         assert!(reason.contains("another channel"), "{reason}");
     });
@@ -53,7 +53,7 @@ fn messages_not_allowed_for_the_role_or_lane_close_the_connection() {
 #[test]
 fn malformed_frames_close_the_connection() {
     smol::future::block_on(async {
-        let control = AnyStream::Messages(Channel::Control);
+        let control = StreamKind::Messages(Channel::Control);
         let reason =
             close_reason_for(NodeRole::Manager, &hello_then(control, &[255; 4]), false).await;
         assert!(reason.contains("a frame of 4294967295 bytes"), "{reason}");
@@ -80,7 +80,10 @@ fn unknown_message_kinds_are_skipped() {
         let new = Node::new(&ca, NodeRole::Manager);
         let connection = new.connect_raw(&old).await;
         let mut stream = connection.open_uni().await.expect("opens");
-        let unknown = hello_then(AnyStream::Messages(Channel::Control), &[2, 0, 0, 0, 77, 77]);
+        let unknown = hello_then(
+            StreamKind::Messages(Channel::Control),
+            &[2, 0, 0, 0, 77, 77],
+        );
         let known = crate::channel::codec::encode(&reported(7)).expect("encodes");
         let bytes = [unknown, known].concat();
         stream.write_all(&bytes).await.expect("writes");
@@ -214,7 +217,7 @@ fn a_foreign_cluster_or_a_wrong_node_id_is_rejected() {
             with_timeout(
                 stranger
                     .transport
-                    .open_stream(&one.contact(), AnyStream::Api)
+                    .open_stream(&one.contact(), StreamKind::Api)
             )
             .await
             .is_err()
@@ -226,7 +229,7 @@ fn a_foreign_cluster_or_a_wrong_node_id_is_rejected() {
             addr: other.addr(),
         };
         assert!(
-            with_timeout(one.transport.open_stream(&moved, AnyStream::Api))
+            with_timeout(one.transport.open_stream(&moved, StreamKind::Api))
                 .await
                 .is_err()
         );
@@ -248,7 +251,7 @@ fn a_foreign_cluster_or_a_wrong_node_id_is_rejected() {
             with_timeout(
                 foreign
                     .transport
-                    .open_stream(&one.contact(), AnyStream::Api)
+                    .open_stream(&one.contact(), StreamKind::Api)
             )
             .await
             .is_err()

@@ -87,7 +87,7 @@ fn a_joining_node_trusts_only_the_pinned_ca() {
         let opened = with_timeout(
             joiner
                 .transport
-                .open_stream(&manager.contact(), AnyStream::Api),
+                .open_stream(&manager.contact(), StreamKind::Api),
         )
         .await;
         assert!(opened.is_ok());
@@ -118,7 +118,7 @@ fn a_peer_without_a_certificate_may_only_join() {
         );
         let connection = connecting.await.expect("connects");
         let (mut send, _receive) = connection.open_bi().await.expect("opens");
-        crate::channel::codec::write_hello(&mut send, 1, AnyStream::Api)
+        crate::channel::codec::write_hello(&mut send, 1, StreamKind::Api)
             .await
             .expect("writes");
         let reason = with_timeout(connection.closed()).await.to_string();
@@ -174,7 +174,7 @@ fn an_expired_certificate_is_rejected_but_can_be_renewed() {
         let opened = with_timeout(
             worker
                 .transport
-                .open_stream(&manager.contact(), AnyStream::Api),
+                .open_stream(&manager.contact(), StreamKind::Api),
         )
         .await;
         assert!(opened.is_err());
@@ -190,7 +190,7 @@ fn an_expired_certificate_is_rejected_but_can_be_renewed() {
         let opened = with_timeout(
             worker
                 .transport
-                .open_stream(&manager.contact(), AnyStream::Api),
+                .open_stream(&manager.contact(), StreamKind::Api),
         )
         .await;
         assert!(opened.is_ok());
@@ -242,7 +242,7 @@ fn a_node_whose_clock_is_ahead_learns_the_time_from_a_renewal() {
             let member = membership(&ca, &key, NodeRole::Worker, signed_at);
             let worker = start(&key, ahead, Some(&member));
             worker.clock.observe(signed_at);
-            let open = || with_timeout(worker.transport.open_stream(&contact, AnyStream::Api));
+            let open = || with_timeout(worker.transport.open_stream(&contact, StreamKind::Api));
             assert!(open().await.is_err());
             assert_eq!(worker.clock.is_doubted(), is_accepted);
             let renewal = worker

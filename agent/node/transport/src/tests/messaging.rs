@@ -83,7 +83,7 @@ fn a_stream_carries_a_request_and_its_response() {
                 }
             }
         });
-        let opened = with_timeout(client.open_stream(&manager.contact(), AnyStream::Api)).await;
+        let opened = with_timeout(client.open_stream(&manager.contact(), StreamKind::Api)).await;
         let mut stream = opened.expect("opens");
         stream.write_all(b"hello").await.expect("writes");
         stream.close().await.expect("closes");
@@ -98,7 +98,7 @@ fn a_stream_carries_a_request_and_its_response() {
             node: node_id(key().public()),
             addr: "127.0.0.1:9".parse().expect("an address"),
         };
-        let error = with_timeout(client.open_stream(&unknown, AnyStream::Api))
+        let error = with_timeout(client.open_stream(&unknown, StreamKind::Api))
             .await
             .err();
         assert!(
@@ -170,13 +170,16 @@ fn a_full_control_lane_closes_the_connection() {
     smol::future::block_on(async {
         let (_, one, two) = connected_pair([NodeRole::Manager; 2]).await;
         // The events of `two` are not consumed, so its windows fill up, and then the queue.
-        let large = Message::Report(Box::new(Report {
-            description: Some(skep_control::model::NodeDescription {
-                hostname: "h".repeat(200_000),
-                ..Default::default()
+        let large = Message::Report {
+            report: Box::new(Report {
+                description: Some(skep_control::model::NodeDescription {
+                    hostname: "h".repeat(200_000),
+                    ..Default::default()
+                }),
+                ..Report::default()
             }),
-            ..Report::default()
-        }));
+            storage: None,
+        };
         with_timeout(async {
             while one
                 .link_to(&two)

@@ -167,8 +167,10 @@ impl Node {
     /// Returns the next message, skipping all other events.
     async fn received(&self) -> (Peer, Message) {
         loop {
-            if let Event::Received { from, message } = self.next_event().await {
-                return (from, message.into_released().unwrap());
+            if let Event::Engine(TransportEvent::Received { from, message }) =
+                self.next_event().await
+            {
+                return (from, message);
             }
         }
     }
@@ -262,7 +264,6 @@ async fn wait_until(condition: impl Fn() -> bool) {
 fn describe(event: &Event) -> String {
     match event {
         Event::Engine(input) => format!("{input:?}"),
-        Event::Received { message, .. } => format!("{message:?}"),
         Event::Api { .. } => "Api".into(),
         Event::File { .. } => "File".into(),
         Event::Image { .. } => "Image".into(),
@@ -276,10 +277,13 @@ fn describe(event: &Event) -> String {
 }
 
 fn report(number: u64) -> Message {
-    Message::Report(Box::new(Report {
-        number,
-        ..Report::default()
-    }))
+    Message::Report {
+        report: Box::new(Report {
+            number,
+            ..Report::default()
+        }),
+        storage: None,
+    }
 }
 
 fn reported(number: u64) -> Message {
@@ -292,7 +296,7 @@ fn reported(number: u64) -> Message {
 
 fn sequence_number(message: &Message) -> u64 {
     match message {
-        Message::Report(report) => report.number,
+        Message::Report { report, .. } => report.number,
         Message::Reported(reported) => reported.number,
         other => panic!("no number in {other:?}"),
     }

@@ -26,12 +26,12 @@ fn a_removed_node_is_disconnected_and_cannot_reconnect() {
         assert_eq!(one.disconnected().await, two.node);
         // Neither side can connect to the other.
         assert!(
-            with_timeout(two.transport.open_stream(&one.contact(), AnyStream::Api))
+            with_timeout(two.transport.open_stream(&one.contact(), StreamKind::Api))
                 .await
                 .is_err()
         );
         assert!(
-            with_timeout(one.transport.open_stream(&two.contact(), AnyStream::Api))
+            with_timeout(one.transport.open_stream(&two.contact(), StreamKind::Api))
                 .await
                 .is_err()
         );
@@ -40,7 +40,7 @@ fn a_removed_node_is_disconnected_and_cannot_reconnect() {
         assert!(two.events.is_empty());
         // It can connect again once it is no longer listed as removed.
         one.transport.set_trust(&trust(&[], &[])).expect("trusts");
-        let opened = with_timeout(two.transport.open_stream(&one.contact(), AnyStream::Api)).await;
+        let opened = with_timeout(two.transport.open_stream(&one.contact(), StreamKind::Api)).await;
         assert!(opened.is_ok());
     });
 }
@@ -49,7 +49,7 @@ fn a_removed_node_is_disconnected_and_cannot_reconnect() {
 fn removal_also_closes_a_replaced_connection_with_an_open_stream() {
     smol::future::block_on(async {
         let (_, two, one) = connected_pair([NodeRole::Manager; 2]).await;
-        let _ours = with_timeout(two.transport.open_stream(&one.contact(), AnyStream::Api)).await;
+        let _ours = with_timeout(two.transport.open_stream(&one.contact(), StreamKind::Api)).await;
         let _theirs = one.next_event().await;
         let peer = one
             .transport
@@ -99,7 +99,7 @@ fn a_stream_read_fails_when_the_peer_restarts() {
         let opened = with_timeout(
             stable
                 .transport
-                .open_stream(&before.contact(), AnyStream::Api),
+                .open_stream(&before.contact(), StreamKind::Api),
         )
         .await;
         let mut stream = opened.expect("opens");
@@ -154,8 +154,8 @@ fn ca_rotation_under_traffic_loses_no_message() {
                 let mut next = 0;
                 while next < 1000 {
                     match events.recv().await {
-                        Ok(Event::Received { message, .. }) => {
-                            let message = message.into_released().unwrap();
+                        Ok(Event::Engine(TransportEvent::Received { message, .. })) => {
+                            let message = message;
                             assert_eq!(sequence_number(&message), next);
                             next += 1;
                         }
@@ -184,7 +184,8 @@ fn ca_rotation_under_traffic_loses_no_message() {
         with_timeout(counting).await;
         // A node that missed the rotation is no longer trusted.
         let late = Node::new(&old, NodeRole::Worker);
-        let opened = with_timeout(late.transport.open_stream(&one.contact(), AnyStream::Api)).await;
+        let opened =
+            with_timeout(late.transport.open_stream(&one.contact(), StreamKind::Api)).await;
         assert!(opened.is_err());
     });
 }
@@ -239,11 +240,11 @@ fn a_node_that_leaves_can_neither_connect_nor_be_reached() {
         two.transport.set_membership(None).expect("leaves");
         assert_eq!(one.disconnected().await, two.node);
         assert!(
-            with_timeout(one.transport.open_stream(&two.contact(), AnyStream::Api))
+            with_timeout(one.transport.open_stream(&two.contact(), StreamKind::Api))
                 .await
                 .is_err()
         );
-        let error = with_timeout(two.transport.open_stream(&one.contact(), AnyStream::Api))
+        let error = with_timeout(two.transport.open_stream(&one.contact(), StreamKind::Api))
             .await
             .err();
         assert!(error.is_some());
@@ -286,8 +287,8 @@ fn a_duplicate_node_key_is_rejected_and_the_original_stays() {
         first.transport.send(&manager.contact(), report(3));
         let (from, message) = loop {
             match manager.next_event().await {
-                Event::Received { from, message } => {
-                    break (from, message.into_released().unwrap());
+                Event::Engine(TransportEvent::Received { from, message }) => {
+                    break (from, message);
                 }
                 // The duplicate keeps retrying.
                 other => assert!(describe(&other).starts_with("Copied")),
@@ -366,7 +367,7 @@ fn an_idle_connection_is_probed_before_and_while_a_stream_uses_it() {
         let opened = with_timeout(
             stable
                 .transport
-                .open_stream(&after.contact(), AnyStream::Api),
+                .open_stream(&after.contact(), StreamKind::Api),
         )
         .await;
         let _ours = opened.expect("opens");

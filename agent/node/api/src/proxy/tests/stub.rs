@@ -5,9 +5,7 @@ use super::unused::{empty, unsupported};
 use crate::Server;
 use skep_backend::*;
 use skep_base::error::{Error, Result};
-use skep_control::engine::{
-    self, Contact, Engine, LogKey, Operation, Recovered, Request, RequestReply, View,
-};
+use skep_control::engine::{self, Contact, Engine, LogKey, Recovered, Request, RequestReply, View};
 use skep_control::model::{Config, ContainerCreate, ContainerId, Millis, WallTime, WorkerAccess};
 use skep_images::ImportOptions;
 use smol::channel::{Sender, bounded};
@@ -143,10 +141,7 @@ impl SwarmView for Stub {
 }
 
 impl SwarmRequests for Stub {
-    async fn request(&self, request: impl Into<Operation> + Send) -> Result<RequestReply> {
-        let Operation::Request(request) = request.into() else {
-            return Err(Error::not_implemented("not in these tests"));
-        };
+    async fn request(&self, request: Request) -> Result<RequestReply> {
         self.record(format!("{request:?}"));
         match request {
             Request::NodePrune => Ok(RequestReply::Pruned(vec![self.inner.name.as_str().into()])),

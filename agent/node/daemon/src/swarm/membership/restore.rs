@@ -8,7 +8,7 @@ use crate::swarm::peer::advertise_addr::NodeAddrs;
 use crate::swarm::{Swarm, already_in_swarm, lock};
 use skep_backend::Peers;
 use skep_base::error::{Error, Result};
-use skep_control::engine::{Contact, Operation, RequestReply};
+use skep_control::engine::{Contact, Request, RequestReply};
 use skep_control::model::NodeId;
 use skep_control::model::backup::{SavedVolume, Survivor};
 use skep_control::request::SwarmRestore;
@@ -124,10 +124,7 @@ impl Swarm {
         // Without a certificate, the port stays silent until the state is durable.
         self.open(addrs.listen, None)?;
         self.store_addrs(addrs).await?;
-        self.shared
-            .engine
-            .request(Operation::Restore(restore))
-            .await
+        self.shared.engine.request(Request::Restore(restore)).await
     }
 }
 

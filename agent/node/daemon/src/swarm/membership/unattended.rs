@@ -6,7 +6,7 @@ use crate::swarm::peer::advertise_addr::NodeAddrs;
 use crate::swarm::{Swarm, lock};
 use skep_backend::JoinRequest;
 use skep_base::error::{Kind, Result};
-use skep_control::engine::{Operation, SwarmInit};
+use skep_control::engine::{Request, SwarmInit};
 use skep_control::model::access_key::{AccessKey, AccessRequest, Role};
 use skep_control::model::{ClusterId, NodeRole};
 use skep_transport::identity::JoinToken;
@@ -61,7 +61,7 @@ impl Swarm {
     /// Registers a new fleet's admin key, unless an interrupted attempt has done so.
     pub(crate) async fn register_admin_key(&self, id: &str) -> Result<()> {
         let request = AccessRequest::Create(AccessKey::new(id, "admin", Role::Admin));
-        match self.shared.engine.request(Operation::Access(request)).await {
+        match self.shared.engine.request(Request::Access(request)).await {
             Err(error) if error.kind != Kind::Conflict => {
                 Err(error.context("failed to register the admin key"))
             }

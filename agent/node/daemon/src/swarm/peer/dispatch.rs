@@ -7,7 +7,7 @@ use super::api_access;
 use crate::swarm::{Swarm, lock};
 use skep_base::error::Result;
 use skep_base::threads::Task;
-use skep_control::engine::{AnyInput, AnyMessage, Contact, Datagram, Input, Trust};
+use skep_control::engine::{Contact, Datagram, Input, Message, Trust};
 use skep_control::model::NodeRole;
 use skep_transport::identity::Membership;
 use skep_transport::{Event, Settings, Transport};
@@ -25,7 +25,7 @@ impl Swarm {
     /// Sends the engine's messages and applies its trust changes. Never blocks.
     pub(crate) fn apply_effects(
         &self,
-        sends: Vec<(Contact, AnyMessage)>,
+        sends: Vec<(Contact, Message)>,
         datagrams: Vec<Datagram>,
         trust: Option<Trust>,
         slowdown: u64,
@@ -159,9 +159,6 @@ async fn dispatch_events(swarm: Swarm, events: Receiver<Event>) {
     while let Ok(event) = events.recv().await {
         match event {
             Event::Engine(received) => swarm.send_input(Input::Heard(received)).await,
-            Event::Received { from, message } => {
-                swarm.send_input(AnyInput::Received(from, message)).await;
-            }
             Event::Api { from, stream } => {
                 let engine = &swarm.shared.engine;
                 let no_worker_requests = swarm.shared.flags.no_worker_requests;
