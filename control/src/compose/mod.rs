@@ -89,6 +89,7 @@ pub use value::{
 };
 pub use variable_uses::{UsePlace, VariableState, VariableUse, VariableUses};
 pub use yaml::read::FILE_BYTES_MAX;
+pub use yaml::stored::read_printed;
 
 use section::Section;
 use select::{Bases, Selection};

@@ -1,17 +1,15 @@
 //! Turns YAML text into the events of its first document.
 //!
-//! Docker and Compose parse with a port of libyaml, which is lenient about
-//! indentation, so libyaml's grammar comes first. A file that it refuses is still
-//! accepted if it is valid YAML 1.2, because released versions of skep read those.
+//! Docker and Compose parse with a port of libyaml, and so does skep.
 
 pub(super) mod node;
 pub(super) mod print;
 pub mod read;
 mod scalar;
+pub mod stored;
 
 use super::error::{ComposeError, Position};
 use libyaml_safer as libyaml;
-use saphyr_parser as strict;
 
 /// Deepest nesting of lists and mappings. The Compose format itself needs 9.
 pub(super) const DEPTH_MAX: usize = 64;
@@ -85,11 +83,8 @@ impl Document {
 
 pub(super) fn parse(text: &str) -> Result<Document, ComposeError> {
     let text = text.trim_prefix('\u{feff}');
-    if may_have_tag_before_comma(text) {
-        return parse_strict(text);
-    }
-    parse_lenient(text)
-        .or_else(|syntax_error| parse_strict(text).map_err(|_| name_tab(text, syntax_error)))
+    refuse_tag_before_comma(text)?;
+    parse_events(text).map_err(|error| name_tab(text, error))
 }
 
 /// The parser's message does not say that the character is a tab, which looks like spaces.
@@ -105,25 +100,58 @@ fn name_tab(text: &str, error: ComposeError) -> ComposeError {
     }
 }
 
-/// libyaml-safer 0.3 panics on a tag that a comma ends, as in `[!!str, a]`.
-fn may_have_tag_before_comma(text: &str) -> bool {
-    let can_precede_token = |c: char| !c.is_ascii_alphanumeric();
-    text.split([' ', '\t', '\n', '\r']).any(|word| {
-        let before_comma = word.rsplit_once(',').map_or("", |(before, _)| before);
-        let mut marks = before_comma.match_indices('!');
-        marks.any(|(at, _)| word[..at].chars().next_back().is_none_or(can_precede_token))
-    })
+/// libyaml-safer 0.3 panics on a tag that a comma ends, as in `[!!str, a]`, and only its scanner can
+/// tell a tag from text such as a password. So it first scans a copy with a `^` before each such
+/// comma, which is an error in a tag and nowhere else.
+fn refuse_tag_before_comma(text: &str) -> Result<(), ComposeError> {
+    let is_in_tag = |character: char| {
+        character.is_ascii_alphanumeric() || "_-;/?:@&=+$.%!~*'()".contains(character)
+    };
+    let ends_with_tag = |before: &str| {
+        let word = &before[before.trim_end_matches(is_in_tag).len()..];
+        word.contains('!') || before.ends_with('>')
+    };
+    let mut probe = String::new();
+    let mut pieces = text.split(',').peekable();
+    while let Some(piece) = pieces.next() {
+        probe.push_str(piece);
+        if pieces.peek().is_some() {
+            probe.push_str(if ends_with_tag(piece) { "^," } else { "," });
+        }
+    }
+    if probe.len() == text.len() {
+        return Ok(());
+    }
+    match scan_error(&probe) {
+        Some(error) if error.context() == Some("while scanning a tag") => Err(ComposeError::new(
+            error.context_mark().map(to_position).unwrap_or_default(),
+            "yaml: a tag needs a space after it: if this is text, put it in quotes",
+        )),
+        _ => Ok(()),
+    }
 }
 
-fn parse_lenient(text: &str) -> Result<Document, ComposeError> {
+/// Returns the first error of libyaml's scanner.
+fn scan_error(text: &str) -> Option<libyaml::Error> {
+    // It panics when the input ends inside a block scalar's line.
+    let terminated = format!("{text}\n");
+    let mut scanner = libyaml::Scanner::new();
+    scanner.set_input(terminated.as_bytes());
+    scanner.find_map(Result::err)
+}
+
+fn to_position(mark: libyaml::Mark) -> Position {
+    Position {
+        line: mark.line as usize + 1,
+        column: mark.column as usize + 1,
+    }
+}
+
+fn parse_events(text: &str) -> Result<Document, ComposeError> {
     use libyaml::{EventData as Data, ScalarStyle as Style};
     // libyaml-safer 0.3 panics when the input ends inside a block scalar's line.
     let last_line = text.rsplit(['\n', '\r']).next().unwrap_or_default();
     let terminated = format!("{text}{}", if last_line.is_empty() { "" } else { "\n" });
-    let to_position = |mark: libyaml::Mark| Position {
-        line: mark.line as usize + 1,
-        column: mark.column as usize + 1,
-    };
     let mut parser = libyaml::Parser::new();
     parser.set_input(terminated.as_bytes());
     let mut document = Document::default();
@@ -182,46 +210,6 @@ fn parse_lenient(text: &str) -> Result<Document, ComposeError> {
     }
 }
 
-fn parse_strict(text: &str) -> Result<Document, ComposeError> {
-    use strict::Event as Data;
-    let to_position = |marker: &strict::Marker| Position {
-        line: marker.line(),
-        column: marker.col() + 1,
-    };
-    let mut document = Document::default();
-    for event in strict::Parser::new_from_str(text) {
-        let (data, span) = match event {
-            Ok(event) => event,
-            Err(error) => {
-                let message = format!("yaml: {}", error.info());
-                return document.fail(ComposeError::new(to_position(error.marker()), message));
-            }
-        };
-        // This parser numbers anchors from 1.
-        let (kind, anchor, tag) = match data {
-            Data::Alias(anchor) => (EventKind::Alias(anchor.to_string()), 0, None),
-            Data::Scalar(text, style, anchor, tag) => {
-                let text = text.into_owned();
-                let is_plain = style == strict::ScalarStyle::Plain;
-                (EventKind::Scalar { text, is_plain }, anchor, tag)
-            }
-            Data::SequenceStart(anchor, tag) => (EventKind::ListStart, anchor, tag),
-            Data::MappingStart(anchor, tag) => (EventKind::MappingStart, anchor, tag),
-            Data::SequenceEnd | Data::MappingEnd => (EventKind::End, 0, None),
-            _ => continue,
-        };
-        if !document.push(Event {
-            kind,
-            position: to_position(&span.start),
-            anchor: (anchor != 0).then(|| anchor.to_string()),
-            tag: tag.map(|tag| format!("{}{}", tag.handle, tag.suffix)),
-        })? {
-            break;
-        }
-    }
-    Ok(document)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -236,16 +224,26 @@ mod tests {
     }
 
     #[test]
-    fn both_libyaml_and_yaml_1_2_are_accepted() {
+    fn indentation_is_as_lenient_as_in_libyaml() {
         assert_eq!(scalars("a:\n  b: [\n  \"c\"\n  ]"), ["a", "b", "c"]);
         assert_eq!(scalars("a:\n  b: \"\n  c\n  \""), ["a", "b", " c "]);
-        assert_eq!(scalars("a: &x.y b\nc: *x.y"), ["a", "b", "c"]);
-        assert_eq!(scalars("[!!str, a]"), ["", "a"]);
     }
 
     #[test]
-    fn a_control_character_is_accepted_as_by_released_versions() {
-        assert_eq!(scalars("a: \"\u{1b}[1m\""), ["a", "\u{1b}[1m"]);
+    fn what_only_yaml_1_2_allows_is_refused() {
+        for text in ["a: &x.y b\nc: *x.y", "a: \"\u{1b}[1m\""] {
+            assert!(parse(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn only_a_real_tag_before_a_comma_is_refused() {
+        for text in ["[!!str, a]", "[!, a]", "[!<a,b>, c]", "a: 1\n---\n[!a, b]"] {
+            let error = parse(text).expect_err(text);
+            assert!(error.to_string().contains("a tag needs a space"), "{error}");
+        }
+        assert_eq!(scalars("a: x-!y,z"), ["a", "x-!y,z"]);
+        assert_eq!(scalars("['!a','<b>',c !d,e]"), ["!a", "<b>", "c !d", "e"]);
     }
 
     #[test]
