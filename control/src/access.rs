@@ -5,10 +5,10 @@
 //! that worker.
 
 use crate::discovery::NodeRouteInfo;
-use crate::model::*;
 use crate::state::State;
 use crate::state::kept_access::KeptAccess;
 use crate::wire::{ClusterInfo, Grant, WorkerGrants};
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

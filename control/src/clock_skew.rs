@@ -3,7 +3,7 @@
 //! A node without an RTC or NTP can be hours behind, and `service ps` would show a new task as
 //! hours old. These times are for display only.
 
-use crate::model::*;
+use skep_model::*;
 
 /// Clock differences up to this many nanoseconds are not corrected.
 const TOLERATED_NANOS: i64 = 30 * SECOND;

@@ -3,8 +3,8 @@
 //!
 //! Invariant: a task is a backend only while it is running, healthy and desired to run.
 
-use crate::model::*;
 use crate::wire::DirectoryEntry;
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -4,15 +4,11 @@
 //! planner and the worker apply them again, because a log that an older version
 //! wrote may exceed them. `docs/reference/limits.md` lists them for users.
 
-use crate::format::units;
-use crate::model::{Node, NodeDescription, NodeRole};
 use postcard::ser_flavors::Flavor;
 use serde::Serialize;
+use skep_model::labels::MEMORY_LABEL;
+use skep_model::{Node, NodeDescription, NodeRole};
 use std::convert::Infallible;
-
-/// The engine label that overrides the memory from which limits are derived. The
-/// agent sets it when its cgroup allows less than the machine has.
-pub const MEMORY_LABEL: &str = "skep.memory";
 
 /// Memory used by the smallest task, in bytes: its shim, namespaces and process.
 const TASK_BYTES: u64 = 1536 << 10;
@@ -98,7 +94,7 @@ impl SwarmLimits {
 /// Returns a node's memory in bytes, or `u64::MAX` (no limit) if it reports none.
 fn memory_bytes(node: &NodeDescription) -> u64 {
     let label = node.engine.labels.get(MEMORY_LABEL);
-    let label = label.and_then(|text| units::ram_in_bytes(text).ok());
+    let label = label.and_then(|text| skep_units::ram_in_bytes(text).ok());
     let bytes = u64::try_from(label.unwrap_or(node.resources.memory_bytes));
     bytes.ok().filter(|bytes| *bytes > 0).unwrap_or(u64::MAX)
 }

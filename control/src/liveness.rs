@@ -4,8 +4,8 @@
 //! Invariant: a node with no information is `Unknown` for a grace period before it becomes `Down`,
 //! so that a new observer does not declare live nodes dead.
 
-use crate::model::dirty_nodes::DirtyNodes;
-use crate::model::*;
+use skep_model::dirty_nodes::DirtyNodes;
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 

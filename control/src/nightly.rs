@@ -2,10 +2,10 @@
 //!
 //! Invariant: a fleet that runs gets a backup each day, whatever its clock shows.
 
-use crate::calendar::trusted_time;
-use crate::model::nightly::NightlyBackup;
-use crate::model::{Millis, WallTime};
 use crate::view::View;
+use skep_model::calendar::trusted_time;
+use skep_model::nightly::NightlyBackup;
+use skep_model::{Millis, WallTime};
 
 const DAY_SECONDS: i64 = 86_400;
 /// The backup is due at 03:30 UTC.
@@ -101,8 +101,8 @@ impl Pace {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::SECOND;
-    use crate::model::nightly::{Night, Schedule};
+    use skep_model::SECOND;
+    use skep_model::nightly::{Night, Schedule};
 
     const HOUR: i64 = 3_600;
     /// Noon of the day of the last backup.

@@ -7,8 +7,8 @@
 //! Invariant: the deadline of an outage only moves later, and is bounded.
 
 use crate::gossip::PROBE_MS;
-use crate::model::{Millis, NodeId};
 use crate::stalls::{STALL_MS_MAX, Stalls};
+use skep_model::{Millis, NodeId};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 

@@ -3,7 +3,7 @@
 //! A stall is a silence after which the same process responded again. A restart of the peer or a
 //! long partition does not count, because it implies nothing about the link.
 
-use crate::model::Millis;
+use skep_model::Millis;
 use std::collections::VecDeque;
 
 /// A longer silence is an outage that no timeout should wait for, in ms. Wi-Fi

@@ -1,12 +1,12 @@
 //! Expands Go templates such as `{{.Task.Slot}}` in a service's hostname, environment and mounts,
 //! and in templated secrets and configs.
 //!
-//! Request validation checks templates, and the task's node expands them. [`crate::format::golang`]
+//! Request validation checks templates, and the task's node expands them. [`skep_templates::golang`]
 //! implements the language. This module supplies the data and functions.
 
-use crate::format::golang::{Context, Missing, Template, check_arity};
-use crate::format::json::Value;
-use crate::model::*;
+use skep_model::*;
+use skep_templates::golang::{Context, Missing, Template, check_arity};
+use skep_templates::json::Value;
 use std::collections::BTreeMap;
 
 /// Returns swarmkit's message for a template in `what` that could not be expanded.
@@ -287,11 +287,6 @@ impl Context for TemplateFunctions<'_> {
         let result = file_context.call(name, arguments[0].str())?;
         Some(result.map(Value::from))
     }
-}
-
-/// Returns a template that expands to `text`.
-pub(crate) fn quote(text: &str) -> String {
-    text.replace("{{", r#"{{"{{"}}"#)
 }
 
 #[cfg(test)]

@@ -112,15 +112,6 @@ impl From<io::Error> for Error {
     }
 }
 
-impl From<skep_http::Error> for Error {
-    fn from(error: skep_http::Error) -> Self {
-        match error.kind {
-            skep_http::Kind::Invalid => Self::invalid(error.message),
-            skep_http::Kind::Internal => Self::internal(error.message),
-        }
-    }
-}
-
 impl From<rustix::io::Errno> for Error {
     fn from(e: rustix::io::Errno) -> Self {
         io::Error::from(e).into()

@@ -14,7 +14,7 @@
 //! | `archive/` | load, save, import and commit |
 //! | `bundle/` | creates, reads and loads bundles (a stack and its images in one file) |
 //! | `chunked/` | transfers images between nodes, each layer in verified segments |
-//! | `registry/` | pull and push; the only module that uses the network |
+//! | `transfer/` | pulls from and pushes to a repository that the caller provides |
 //! | `release` | reads and verifies skep's own release archives |
 //! | `store/` | blobs, layers, the table of images and tags, and garbage collection |
 //!
@@ -22,7 +22,7 @@
 //! refers to a complete image that is synced to disk. Nothing is removed while a tag, a
 //! running load or the caller's in-use set needs it.
 //!
-//! The crate is independent of tasks, containers, clusters and the API. All calls block, so
+//! The crate uses no network. It is independent of tasks, containers, clusters and the API. All calls block, so
 //! async callers must run them on a blocking thread pool.
 //!
 //! The store, and all that uses it, needs Linux. On macOS and Windows the crate creates and reads
@@ -42,18 +42,20 @@ mod decoder_memory;
 mod error;
 mod file_kind;
 mod limits;
-mod oci;
+pub mod oci;
 mod oci_layout;
 mod pipeline;
-pub mod registry;
 pub mod release;
-mod resume;
+pub mod resume;
 #[cfg(target_os = "linux")]
 mod staging;
 #[cfg(target_os = "linux")]
 mod store;
 mod sys;
 mod tar_limits;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+pub mod transfer;
 #[cfg(target_os = "linux")]
 mod unpack;
 

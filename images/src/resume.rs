@@ -14,20 +14,20 @@ const RETRIES: ExponentialBuilder = ExponentialBuilder::new()
     .with_max_times(4);
 
 /// Opens the remote blob at the given byte offset.
-pub(crate) type OpenAt<'a> = dyn FnMut(u64) -> Result<Box<dyn Read>> + 'a;
+pub type OpenAt<'a> = dyn FnMut(u64) -> Result<Box<dyn Read>> + 'a;
 /// Progress callback that receives the number of bytes stored so far. Returning an error aborts the
 /// attempt.
-pub(crate) type OnProgress<'a> = dyn FnMut(u64) -> Result<()> + 'a;
+pub type OnProgress<'a> = dyn FnMut(u64) -> Result<()> + 'a;
 
 /// The file that has the start of a blob.
-pub(crate) trait Sink {
+pub trait Sink {
     /// Returns the bytes that it has.
     fn count(&self) -> u64;
     fn append(&mut self, bytes: &[u8]) -> io::Result<()>;
 }
 
 /// Downloads the rest of the blob, with retries. The caller verifies it.
-pub(crate) fn download(
+pub fn download(
     sink: &mut dyn Sink,
     desc: &Descriptor,
     open: &mut OpenAt<'_>,
@@ -57,7 +57,7 @@ pub(crate) fn download(
 }
 
 /// Appends all that `reader` has to a blob of `size` bytes.
-pub(crate) fn append(
+pub fn append(
     sink: &mut dyn Sink,
     size: u64,
     reader: &mut dyn Read,

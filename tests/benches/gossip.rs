@@ -4,8 +4,8 @@
 use crate::plan::resident_mb;
 use crate::report::{Budget, Report};
 use skep_control::gossip::{Body, Endpoint, Gossip, Keys};
-use skep_control::model::{Address, Millis, NodeId, TaskState};
 use skep_control::wire::Contact;
+use skep_model::{Address, Millis, NodeId, TaskState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 

@@ -2,14 +2,14 @@
 //! simulated nodes run their assignments immediately.
 
 use crate::report::{Budget, Report};
-use skep_control::model::{
+use skep_control::plan::{LivenessTracker, NodeLiveness, PlanInput, Planner};
+use skep_control::state::{Change, State};
+use skep_model::random::Random;
+use skep_model::{
     Assignment, AssignmentId, Attempt, Cluster, Millis, Node, NodeDescription, NodeId, Observed,
     ReplicatedService, Revision, Service, ServiceId, ServiceMode, ServiceSpec, TaskId, TaskState,
     WallTime,
 };
-use skep_control::plan::{LivenessTracker, NodeLiveness, PlanInput, Planner};
-use skep_control::random::Random;
-use skep_control::state::{Change, State};
 use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;

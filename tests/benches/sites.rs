@@ -205,9 +205,9 @@ fn cost(channel: &Channel, command: &str) -> [f64; 3] {
 
 /// Writes what each site would report after a day with its order.
 fn write_reports(channel: &Channel) {
-    use skep_control::model::site::{Board, JobState, JobStatus, Report};
+    use skep_model::site::{Board, JobState, JobStatus, Report};
     let roster = fs::read(channel.path("shops/roster.json")).expect("read the roster");
-    let roster: skep_control::sites::Roster = serde_json::from_slice(&roster).expect("parse it");
+    let roster: skep_site_control::Roster = serde_json::from_slice(&roster).expect("parse it");
     fs::create_dir_all(channel.path("srv/shops/reports")).expect("make the directory");
     for (name, member) in &roster.sites {
         let deployment = JobStatus {

@@ -276,14 +276,14 @@ volumes: {{data: {{}}}}"
 
 #[test]
 fn the_page_shows_four_hundred_sites_with_the_worst_first() {
-    use skep_control::model::site::{JobState, JobStatus, Report};
+    use skep_model::site::{JobState, JobStatus, Report};
     let channel = skep_tests::sites::Channel::prepare();
     channel.web_bundle(1);
     let setup = "skep sites init shops --url none; (echo name; seq -f shop-%g 400) >all.csv
         skep sites add shops --from all.csv; skep sites release shops shop.1.skep --waves 10,100%";
     channel.sh(setup).ok();
     let roster = std::fs::read(channel.path("shops/roster.json")).unwrap();
-    let roster: skep_control::sites::Roster = serde_json::from_slice(&roster).unwrap();
+    let roster: skep_site_control::Roster = serde_json::from_slice(&roster).unwrap();
     for (name, member) in &roster.sites {
         let mut report = Report {
             serial: member.serial,

@@ -5,7 +5,7 @@ use libfuzzer_sys::fuzz_target;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use skep_control::model::{Config, HostConfig, NetworkSpec, NodeSpec, ServiceSpec};
+use skep_model::{Config, HostConfig, NetworkSpec, NodeSpec, ServiceSpec};
 use std::fmt::Debug;
 
 fuzz_target!(|bytes: &[u8]| {

@@ -4,8 +4,8 @@
 
 use libfuzzer_sys::fuzz_target;
 use skep_control::gossip::{Body, Gossip, Keys};
-use skep_control::model::{Millis, NodeId};
 use skep_control::wire::{Contact, DATAGRAM_MAX, Message};
+use skep_model::{Millis, NodeId};
 use std::net::SocketAddr;
 
 /// Maximum number of rounds per run, enough to exchange announcements, records and digests.

@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use skep_control::compose::{self, ComposeError, File, Surroundings};
+use skep_compose::{ComposeError, File, Surroundings};
 
 /// Parses a stack file and prints it as YAML.
 fn parse_and_print(text: &str, interpolates: bool) -> Result<String, ComposeError> {
@@ -17,7 +17,7 @@ fn parse_and_print(text: &str, interpolates: bool) -> Result<String, ComposeErro
         interpolates,
         ..Surroundings::default()
     };
-    let draft = compose::read(&[file], context)?;
+    let draft = skep_compose::read(&[file], context)?;
     let files = draft.named_files().map(|path| (path, Ok(String::new())));
     let files = files.collect();
     let loaded = draft.finish(&files)?;

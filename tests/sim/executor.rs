@@ -6,8 +6,8 @@
 //! seconds, and `batch` succeeds after seconds.
 
 use crate::rng::Rng;
-use skep_control::model::*;
 use skep_control::worker::{Observation, Step};
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Default maximum start time of a container, in ms.

@@ -8,8 +8,8 @@ use skep_control::engine::{
     BootstrapCa, Config, Effects, Engine, Input, LogKey, Message, NodeJoin, Peer, Recovered,
     Request, SwarmInit, Ticket, TransportEvent,
 };
-use skep_control::model::*;
 use skep_control::wire::{Report, ReportAck};
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 

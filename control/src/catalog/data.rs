@@ -2,8 +2,8 @@
 
 use super::functions::{Arguments, Outcome, Work, map, wrong_type};
 use super::lookup::struct_fields;
-use crate::format::golang::{STEP_BYTES, check_arity, value_size};
-use crate::format::json::Value;
+use skep_templates::golang::{STEP_BYTES, check_arity, value_size};
+use skep_templates::json::Value;
 use std::collections::BTreeMap;
 
 /// Maximum nesting of a value that a template builds. Copying a value uses stack for each level.

@@ -6,10 +6,10 @@
 use super::listing::Listing;
 use super::{Catalog, Health, Instance, Node, Service};
 use crate::gossip::{Endpoint, Stamp};
-use crate::model::{
-    self, Address, AssignmentId, Labels, Millis, NetworkId, NodeId, ServiceId, TaskId, TaskState,
-};
 use serde::{Deserialize, Serialize};
+use skep_model::{
+    Address, AssignmentId, Labels, Millis, NetworkId, NodeId, ServiceId, TaskId, TaskState,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -93,8 +93,8 @@ pub(crate) struct ReportedTask {
 pub(crate) fn health_of(endpoint: &Endpoint) -> Option<Health> {
     match (endpoint.state, endpoint.health) {
         (TaskState::Running, _) if endpoint.serves => Some(Health::Passing),
-        (TaskState::Starting, model::Health::Starting) => Some(Health::Warning),
-        (TaskState::Starting | TaskState::Running, model::Health::Unhealthy) => {
+        (TaskState::Starting, skep_model::Health::Starting) => Some(Health::Warning),
+        (TaskState::Starting | TaskState::Running, skep_model::Health::Unhealthy) => {
             Some(Health::Critical)
         }
         _ => None,

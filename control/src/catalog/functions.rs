@@ -1,7 +1,7 @@
 //! What all template functions share: their names, their arguments and their work limit.
 
-use crate::format::golang::{STEP_BYTES, kind, value_size};
-use crate::format::json::Value;
+use skep_templates::golang::{STEP_BYTES, kind, value_size};
+use skep_templates::json::Value;
 use std::cell::Cell;
 use std::ops::RangeInclusive;
 

@@ -4,8 +4,8 @@
 //! arrive, from a manager of an earlier version or from a hostile node.
 
 use super::route::Route;
-use crate::labels::{META_PREFIX, PORT_LABEL, ROUTE_LABEL, TAGS_LABEL};
-use crate::model::Labels;
+use skep_model::Labels;
+use skep_model::labels::{META_PREFIX, PORT_LABEL, ROUTE_LABEL, TAGS_LABEL};
 
 /// Maximum size of a service's catalogue labels together, in bytes. Nodes pass them to each other.
 const BYTES_MAX: usize = 4096;

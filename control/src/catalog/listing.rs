@@ -8,14 +8,14 @@
 
 use super::reload::Reload;
 use super::{DRIVER, used_labels};
-use crate::labels::{PORT_LABEL, ROUTE_LABEL};
-use crate::model::{
-    AssignmentId, FileId, FileKind, Labels, NetworkId, NodeId, PortConfig, Service, ServiceId,
-    StoredFile, TaskSpec,
-};
 use crate::state::spec_diff::is_same_task;
 use crate::state::{Change, State};
 use serde::{Deserialize, Serialize};
+use skep_model::labels::{PORT_LABEL, ROUTE_LABEL};
+use skep_model::{
+    AssignmentId, FileId, FileKind, Labels, NetworkId, NodeId, PortConfig, Service, ServiceId,
+    StoredFile, TaskSpec,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What one node's readers may know of the desired state.
@@ -175,7 +175,7 @@ fn target_ports(ports: &[PortConfig]) -> Vec<u16> {
 /// Returns a task's swarm networks. Each node has its own `host`, `bridge` and `none`.
 pub(crate) fn networks_of(task: &TaskSpec) -> impl Iterator<Item = NetworkId> {
     let targets = task.networks.iter().map(|it| it.target.as_str());
-    let shared = targets.filter(|it| !crate::model::PREDEFINED_NETWORKS.contains(it));
+    let shared = targets.filter(|it| !skep_model::PREDEFINED_NETWORKS.contains(it));
     shared.map(NetworkId::from)
 }
 
@@ -220,7 +220,7 @@ pub(crate) fn is_affected_by(state: &State, change: &Change) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::*;
+    use skep_model::*;
 
     fn service(name: &str, networks: &[&str], labels: &[(&str, &str)]) -> Service {
         let mut service = Service {

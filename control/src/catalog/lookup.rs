@@ -6,10 +6,10 @@
 use super::functions::{Arguments, Outcome, Work, map};
 use super::route::{Route, is_word};
 use super::{Catalog, Health, Instance, Node, Service, labels};
-use crate::format::golang::STEP_BYTES;
-use crate::format::json::Value;
-use crate::model::Labels;
 use crate::template::TaskContext;
+use skep_model::Labels;
+use skep_templates::golang::STEP_BYTES;
+use skep_templates::json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 

@@ -20,8 +20,8 @@ mod route_check;
 mod tests;
 mod text;
 
-use crate::model::Labels;
 use crate::template::TaskContext;
+use skep_model::Labels;
 use std::net::IpAddr;
 
 pub use labels::{check_labels, used_labels};

@@ -4,9 +4,9 @@
 //! Otherwise each replacement would cause the next.
 
 use super::{Catalog, CatalogTemplate, Reader, Service};
-pub use crate::labels::RELOAD_LABEL;
-use crate::model::{Labels, Millis, parse_signal};
 use serde::{Deserialize, Serialize};
+pub use skep_model::labels::RELOAD_LABEL;
+use skep_model::{Labels, Millis, parse_signal};
 
 /// `KILL` and `STOP`, which no process can catch.
 const UNCATCHABLE: [i32; 2] = [9, 19];

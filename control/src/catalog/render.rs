@@ -5,8 +5,8 @@ use super::functions::{Arguments, FUNCTIONS, Outcome, Work, map};
 use super::lookup::{Index, struct_fields};
 use super::patterns::Patterns;
 use super::{Catalog, Reader, text};
-use crate::format::golang::{Context, Missing, Template, check_arity, kind};
-use crate::format::json::Value;
+use skep_templates::golang::{Context, Missing, Template, check_arity, kind};
+use skep_templates::json::Value;
 use std::cell::RefCell;
 
 /// Maximum size of a rendered file, in bytes.

@@ -3,8 +3,8 @@
 
 use super::labels;
 use super::listing::networks_of;
-use crate::labels::ROUTE_LABEL;
-use crate::model::{NetworkId, ServiceSpec};
+use skep_model::labels::ROUTE_LABEL;
+use skep_model::{NetworkId, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the warnings that concern a service whose name `is_wanted` accepts. `services` are all

@@ -2,10 +2,10 @@
 //! pipeline can supply it.
 
 use super::functions::{Arguments, Outcome, Work, map, wrong_type};
-use crate::format::golang::{STEP_BYTES, title};
-use crate::format::json::Value;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
+use skep_templates::golang::{STEP_BYTES, title};
+use skep_templates::json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Calls a function. Returns `Ok(None)` if it is not one of this module's.

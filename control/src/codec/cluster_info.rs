@@ -2,10 +2,10 @@
 //! workers' grants, so they are the last entry of the autoscaled services.
 
 use super::{decode, encode, split};
-use crate::model::*;
 use crate::wire::{ClusterInfo, DirectoryEntry, ManagerEntry, WorkerGrants};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use skep_model::*;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

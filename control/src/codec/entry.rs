@@ -2,9 +2,9 @@
 
 use super::marker::{add_marker, split_marker};
 use super::{Malformed, decode, encode, split};
-use crate::model::WallTime;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use skep_model::WallTime;
 
 /// The payload of a Raft entry.
 #[derive(Debug, PartialEq, Eq)]

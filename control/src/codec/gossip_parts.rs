@@ -2,9 +2,9 @@
 //! it cannot read.
 
 use super::{decode, encode, split};
-use crate::model::*;
 use crate::wire::{Body, Endpoint};
 use serde::{Deserialize, Serialize};
+use skep_model::*;
 use std::collections::BTreeMap;
 
 /// Identifies a part by its kind and by an ID within that kind.

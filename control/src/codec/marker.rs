@@ -33,7 +33,7 @@ pub(crate) fn split_marker(bytes: &[u8]) -> (u16, &[u8]) {
 mod tests {
     use super::*;
     use crate::codec::{decode, encode};
-    use crate::model::WallTime;
+    use skep_model::WallTime;
 
     #[test]
     fn version_1_has_no_marker_and_cannot_decode_marked_data() {

@@ -2,10 +2,10 @@
 //! reader ignores what follows the fields that it knows, and skips a kind that it does not know.
 
 use super::{decode, encode, split};
-use crate::model::*;
 use crate::wire::{Assign, ClusterInfo, Message, Report, ReportAck, VERSION};
 use serde::ser::Error as _;
 use serde::{Deserialize, Serialize, Serializer};
+use skep_model::*;
 use std::fmt;
 use std::sync::Arc;
 

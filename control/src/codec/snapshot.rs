@@ -3,9 +3,9 @@
 
 use super::marker::{add_marker, split_marker};
 use super::{Malformed, encode, split};
-use crate::model::*;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use skep_model::*;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -54,7 +54,7 @@ pub(super) enum Envelope {
     Raft {
         from: u32,
         to: u32,
-        #[serde(with = "crate::model::serde_bytes")]
+        #[serde(with = "skep_model::serde_bytes")]
         message: Vec<u8>,
     },
 }

@@ -62,12 +62,12 @@ pub use record::{
 pub(crate) use timeouts::TICK_MS;
 
 use crate::codec::{decode, encode};
-use crate::model::NodeId;
 use handshake::{Envelope, Handshake, Hello, LogPosition, Nonces};
 use message_filter::{LocalState, Verdict};
 use prost::Message as _;
 use raft::prelude::*;
 use raft::{RawNode, StateRole};
+use skep_model::NodeId;
 use std::collections::{BTreeMap, VecDeque};
 use storage::Store;
 use timeouts::Timeouts;

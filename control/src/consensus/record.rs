@@ -3,8 +3,8 @@
 //! Invariant: records are replayed in the order in which they were produced. Each one is valid only
 //! after its predecessors.
 
-use crate::model::NodeId;
 use serde::{Deserialize, Serialize};
+use skep_model::NodeId;
 
 /// A record of the on-disk log, written in batches. Only append variants and never change one,
 /// because logs of older builds must stay readable.
@@ -27,9 +27,9 @@ pub enum Record {
         kind: i32,
         term: u64,
         index: u64,
-        #[serde(with = "crate::model::serde_bytes")]
+        #[serde(with = "skep_model::serde_bytes")]
         data: Vec<u8>,
-        #[serde(with = "crate::model::serde_bytes")]
+        #[serde(with = "skep_model::serde_bytes")]
         context: Vec<u8>,
     },
     /// The cluster state after entry `index`.
@@ -37,7 +37,7 @@ pub enum Record {
         index: u64,
         term: u64,
         voters: Vec<u64>,
-        #[serde(with = "crate::model::serde_bytes")]
+        #[serde(with = "skep_model::serde_bytes")]
         state: Vec<u8>,
     },
     /// The membership after entry `index`, including all changes up to it.

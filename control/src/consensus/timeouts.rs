@@ -11,8 +11,8 @@
 //! would have stepped down, so fencing does not depend on the extension.
 
 use super::*;
-use crate::model::Millis;
 use crate::stalls::Stalls;
+use skep_model::Millis;
 use std::collections::BTreeSet;
 
 /// The length of a tick, in ms.

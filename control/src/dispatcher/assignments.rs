@@ -8,12 +8,12 @@
 
 use crate::access::worker_grants;
 use crate::catalog::listing;
-use crate::labels::BALANCE_LABEL;
 use crate::limits::{NODE_SPEC_BYTES_MAX, estimated_size};
-use crate::model::dirty_nodes::DirtyNodes;
-use crate::model::*;
 use crate::state::{Change, State};
 use crate::wire::{ClusterInfo, Contact, DirectoryEntry, ManagerEntry};
+use skep_model::dirty_nodes::DirtyNodes;
+use skep_model::labels::BALANCE_LABEL;
+use skep_model::*;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

@@ -5,7 +5,7 @@
 //! Invariant: a node is sent only what changed for it, and nothing more once it has acknowledged
 //! that. Unaffected nodes cost nothing.
 
-use crate::model::*;
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Initial retry interval in milliseconds. Doubles with each retry.

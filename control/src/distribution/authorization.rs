@@ -15,9 +15,9 @@
 //! Invariant: a worker's claims about itself are never trusted. While no manager responds, workers
 //! are served anyway so that they can recover, unless their access is restricted.
 
-use crate::model::{Millis, NodeId, NodeRole, WorkerAccess};
 use crate::view::View;
 use crate::wire::Peer;
+use skep_model::{Millis, NodeId, NodeRole, WorkerAccess};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 

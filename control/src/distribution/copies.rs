@@ -12,10 +12,10 @@
 
 use super::needs::{NeededImage, needed_images};
 use super::scheduler::fnv1a;
-use crate::model::constraint::Eligibility;
-use crate::model::{Millis, Node, NodeId, NodeRole, WorkerAccess};
 use crate::view::View;
 use serde::{Deserialize, Serialize};
+use skep_model::constraint::Eligibility;
+use skep_model::{Millis, Node, NodeId, NodeRole, WorkerAccess};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of nodes that keep an image. It survives a second loss while the first is made up for.

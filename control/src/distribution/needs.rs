@@ -1,9 +1,9 @@
 //! Finds the images that a swarm needs: those that its services run, will run or would roll back
 //! to, for each platform on which they may do so.
 
-use crate::model::constraint::Eligibility;
-use crate::model::{Node, NodeId, Placement, ServiceSpec, TaskSpec};
 use crate::view::View;
+use skep_model::constraint::Eligibility;
+use skep_model::{Node, NodeId, Placement, ServiceSpec, TaskSpec};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// An image that the swarm needs.

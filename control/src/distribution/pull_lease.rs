@@ -6,8 +6,8 @@
 //! Invariant: no node waits for a puller that has failed, stopped reporting or is too slow. A node
 //! gets the pull lease only once, whatever it reports.
 
-use crate::model::{Millis, NodeId};
 use serde::{Deserialize, Serialize};
+use skep_model::{Millis, NodeId};
 use std::collections::BTreeMap;
 
 /// Interval at which pulling and waiting nodes report, in milliseconds.

@@ -13,8 +13,8 @@
 //! Invariant: a part is downloaded from one source at a time, and a source that sent corrupt
 //! data is never used again.
 
-use crate::model::*;
 use serde::{Deserialize, Serialize};
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum parts in flight per download. Each stays in memory until it is verified.
@@ -430,7 +430,7 @@ impl Downloader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::random::Random;
+    use skep_model::random::Random;
 
     const PARTS: u32 = 40;
 

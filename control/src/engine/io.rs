@@ -57,7 +57,7 @@ pub enum Input {
     /// What the agent knows about floating addresses and mDNS names.
     Lan(crate::floating::LanInput),
     /// This node's copies of replicated volumes. Sent at startup and on every change.
-    Copies(crate::model::replication::CopyReports),
+    Copies(skep_model::replication::CopyReports),
     /// A task's container was prepared, and its image exposes these ports.
     Prepared(Observation, Vec<u16>),
     /// The state of a task's catalogue configs has changed.
@@ -67,11 +67,11 @@ pub enum Input {
     /// A task is to be replaced on its node, for this reason. That is no failure.
     Restart(TaskId, String),
     /// This node's restore points and the troubles of its copies. Sent before `Copies`.
-    Notes(crate::model::replication::StorageNotes),
+    Notes(skep_model::replication::StorageNotes),
     /// What this agent has seen of its services' data, without the disks. Sent on every change.
-    Data(crate::model::data_report::DataReport),
+    Data(skep_model::data_report::DataReport),
     /// The failed disks with such data, by their mount points. Sent on every change.
-    FailedDisks(std::collections::BTreeMap<String, crate::model::data_report::DiskFault>),
+    FailedDisks(std::collections::BTreeMap<String, skep_model::data_report::DiskFault>),
     /// The faults among this agent's warnings. Sent on every change.
     Agent(health::AgentFaults),
     /// The node has set files of a task's volumes aside. The sentence says how to get them back.

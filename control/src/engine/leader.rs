@@ -235,7 +235,7 @@ impl LeaderState {
     pub(super) fn set_description(&mut self, node: &NodeId, description: &NodeDescription) {
         // The leader's own has passed no decoder, and would differ from the stored one for ever.
         let mut description = description.clone();
-        description.hostname = crate::model::clean_name(&description.hostname);
+        description.hostname = skep_model::clean_name(&description.hostname);
         if self.descriptions.get(node) != Some(&description) {
             self.descriptions.insert(node.clone(), description);
             self.planner.described(node);
@@ -583,7 +583,7 @@ impl Engine {
             addr: from.addr,
         };
         let message = Message::Reported(reported);
-        self.replies.push((to, message.into()));
+        self.replies.push((to, message));
     }
 
     /// Handles a node's announcement that it is leaving.

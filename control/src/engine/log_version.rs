@@ -11,8 +11,8 @@
 
 use super::*;
 use crate::codec::{Entry, split_marker};
-use crate::error::upgrade_message;
 use crate::state::Change;
+use skep_model::error::upgrade_message;
 
 /// Decodes a log entry. `max_version` is the newest version that this node supports.
 ///

@@ -8,7 +8,7 @@
 
 use super::Engine;
 use crate::discovery::RunningTask;
-use crate::model::{AssignmentId, Health, NodeAssignment, NodeId, Observed, ServiceId, TaskState};
+use skep_model::{AssignmentId, Health, NodeAssignment, NodeId, Observed, ServiceId, TaskState};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Engine {

@@ -4,13 +4,13 @@
 use super::leader::LeaderState;
 use super::unresolved::UnresolvedProposal;
 use super::*;
-use crate::error::{LOCKED, NOT_THE_LEADER};
 use crate::plan::PlanInput;
 use crate::request::{self, Context, LeaderTime, ManagerCounts};
 use crate::stack;
 use crate::state::Change;
 use crate::view::NOT_A_MANAGER;
 use crate::view::events::NodeEventTracker;
+use skep_model::error::{LOCKED, NOT_THE_LEADER};
 
 /// Maximum number of queued requests. Further ones are rejected, because no client would wait that
 /// long.
@@ -529,7 +529,7 @@ impl Engine {
         let Some(read) = overdue else {
             return false;
         };
-        self.confirm_by_read(read.ticket, Ok(RequestReply::Done.into()), effects);
+        self.confirm_by_read(read.ticket, Ok(RequestReply::Done), effects);
         true
     }
 

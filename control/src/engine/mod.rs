@@ -27,9 +27,7 @@ mod unresolved;
 mod worker_access;
 
 pub use crate::discovery::Routes;
-pub use crate::error::WAS_REMOVED;
 pub use crate::gossip::{Condition, Images, Keys, Load};
-pub use crate::model::{Event, Millis, NodeDescription, WallTime};
 pub use crate::request::{
     ApiError, BootstrapCa, CaRotate, JoinAccepted, Kind, NodeJoin, Request, RequestReply, SwarmInit,
 };
@@ -40,6 +38,8 @@ pub use crate::wire::{Contact, Message, Peer, TransportEvent};
 pub use crate::worker::{Observation, Step};
 pub use gossip_input::KeySource;
 pub use io::{Datagram, Effects, Input, Ticket, Trust};
+pub use skep_model::error::WAS_REMOVED;
+pub use skep_model::{Event, Millis, NodeDescription, WallTime};
 
 use crate::access::Restrictions;
 use crate::consensus::{Consensus as Quorum, Record};
@@ -47,10 +47,7 @@ use crate::discovery::{RouteBuilder, RunningTask};
 use crate::gossip::Gossip;
 use crate::limits::NodeLimits;
 use crate::liveness::Liveness;
-use crate::model::dirty_nodes::DirtyNodes;
-use crate::model::*;
 use crate::outages::Outages;
-use crate::random::Random;
 use crate::state::State;
 use crate::wal::writer::WriteQueue;
 use crate::wire::{ClusterInfo, NodeRecords};
@@ -59,6 +56,9 @@ use crate::worker::{Moment, NodeRecord, Worker};
 use manager::Manager;
 use node_session::KnownLeader;
 use raft_membership::PendingLeave;
+use skep_model::dirty_nodes::DirtyNodes;
+use skep_model::random::Random;
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use task_steps::DeferredWork;
 

@@ -390,7 +390,7 @@ impl Engine {
             managers.find(|contact| contact.node == *to).cloned()
         };
         if let Some(to) = self.view().contact(to).or_else(joined) {
-            effects.sends.push((to, message.into()));
+            effects.sends.push((to, message));
         }
     }
 

@@ -9,10 +9,10 @@
 
 use super::*;
 use crate::dispatcher::assignments::UNSPECIFIED_ADDR;
-use crate::error::WAS_REMOVED;
 use crate::request;
 use crate::state::Change;
 use crate::view::NOT_A_MANAGER;
+use skep_model::error::WAS_REMOVED;
 
 /// How long a leaving manager waits to be removed from Raft, in milliseconds. It then leaves
 /// anyway, because the leave was forced.
@@ -70,7 +70,7 @@ impl Engine {
             addr: init.advertise_addr.parse().unwrap_or(UNSPECIFIED_ADDR),
             managers: Vec::new(),
         });
-        let first = (ticket, changes, RequestReply::Node(node).into());
+        let first = (ticket, changes, RequestReply::Node(node));
         self.manager = Some(Manager::new(raft, Some(first)));
         Ok(())
     }
@@ -251,7 +251,7 @@ impl Engine {
         self.raft_log.push(records);
         let mut changes = request::demote_other_managers(&self.state, &own);
         changes.extend(settings);
-        let first = (ticket, changes, RequestReply::Node(own).into());
+        let first = (ticket, changes, RequestReply::Node(own));
         let mut manager = Manager::new(raft, Some(first));
         manager.requests = waiting;
         self.manager = Some(manager);

@@ -2,11 +2,11 @@
 
 use super::*;
 use crate::codec;
-use crate::error::{corrupt_log_message, upgrade_message};
-use crate::state::{self, VERSION};
+use crate::state::VERSION;
 use crate::wal::encryption::{DecryptError, LogCipher, LogKeys};
 use crate::wal::format::{Journal, Recovery, WrongKey};
 use serde::de::DeserializeOwned;
+use skep_model::error::{corrupt_log_message, upgrade_message};
 use std::borrow::Cow;
 use std::sync::Arc;
 

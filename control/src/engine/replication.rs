@@ -12,7 +12,7 @@ use crate::consensus::{
 use crate::dispatcher::assignments::{AffectedNodes, managers};
 use crate::state::Change;
 use crate::view::events::event_for_change;
-use crate::view::history::{Commit, HistoryEvent, Witness};
+use crate::view::history::{Commit, HistoryEvent};
 use crate::wire::ManagerEntry;
 
 /// Delay before planning again after a failed proposal, in milliseconds.

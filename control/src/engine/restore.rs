@@ -48,7 +48,7 @@ impl Engine {
             .wait_for(workers, at.now.plus(WORKER_RETURN_MS));
         self.state = state;
         // An empty proposal commits once the state is durable.
-        let first = (ticket, Vec::new(), RequestReply::Node(own.id).into());
+        let first = (ticket, Vec::new(), RequestReply::Node(own.id));
         self.manager = Some(Manager::new(raft, Some(first)));
         Ok(())
     }
@@ -99,7 +99,7 @@ impl Engine {
                     wants_whole: false,
                 });
                 let to = contact.clone();
-                effects.sends.push((to, message.into()));
+                effects.sends.push((to, message));
             }
         }
         let has_changes = !changes.is_empty();

@@ -2,11 +2,11 @@
 
 use super::leader::LeaderState;
 use super::*;
-use crate::model::data_report::{DataReport, DiskFault};
-use crate::model::replication::{self, CopyReports, VolumeRequest};
-use crate::model::stack::StackRequest;
 use crate::plan::{self, PlanInput};
 use crate::request::{Accepted, Context};
+use skep_model::data_report::{DataReport, DiskFault};
+use skep_model::replication::{self, CopyReports, VolumeRequest};
+use skep_model::stack::StackRequest;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -8,7 +8,7 @@
 
 use super::manager::{Manager, OUTCOME_UNKNOWN};
 use super::*;
-use crate::error::NO_LEADER;
+use skep_model::error::NO_LEADER;
 
 pub(super) struct UnresolvedProposal {
     /// The number of the proposal, and the term in which it was made.

@@ -7,9 +7,9 @@ use super::plan::Labelled;
 use super::seat::{Seat, Situation};
 use super::*;
 use crate::gossip::{Gossip, GossipOutput};
-use crate::model::dirty_nodes::DirtyNodes;
-use crate::model::{Millis, NodeId, ServiceId};
 use crate::wire::NodeRecords;
+use skep_model::dirty_nodes::DirtyNodes;
+use skep_model::{Millis, NodeId, ServiceId};
 use std::sync::Arc;
 
 /// Interval between pings of a silent holder, in ms.

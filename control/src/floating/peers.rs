@@ -4,8 +4,8 @@
 
 use super::{Claim, Claims, Link, Local, Plan, TARGETS_MAX, Target};
 use crate::gossip::Gossip;
-use crate::model::{Millis, NodeId, ServiceId};
 use crate::stalls::{STALL_MS_MAX, Stalls};
+use skep_model::{Millis, NodeId, ServiceId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A suspect on a steady link is lost after pings for this long, in ms.

@@ -2,10 +2,10 @@
 //! sends them with the records, so they add nothing to the Raft log or to a task's spec.
 
 use super::{TARGETS_MAX, Target, validate};
-use crate::model::*;
 use crate::state::State;
 use crate::wire::NodeRecords;
 use serde::{Deserialize, Serialize};
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 

@@ -7,7 +7,7 @@
 //!   it may itself be the one that is cut off.
 
 use super::{Claim, Duty, Fitness, Link, Role, Station, Target};
-use crate::model::{Millis, NodeId};
+use skep_model::{Millis, NodeId};
 
 /// How long the probes must stay unanswered, in ms: RFC 5227's shortest time, and RFC 6762's.
 const ADDRESS_PROBE_MS: u64 = 4_000;

@@ -3,7 +3,7 @@
 use super::plan::Labelled;
 use super::{Claim, Link, Role, Station, Target};
 use crate::gossip::Gossip;
-use crate::model::NodeId;
+use skep_model::NodeId;
 use std::net::IpAddr;
 
 /// The state of a floating address or an mDNS name, as one node knows it.

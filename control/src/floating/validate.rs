@@ -3,9 +3,9 @@
 //! Invariant: what an older version accepted is refused only when it changes.
 
 use super::{Plan, TARGETS_MAX, Target};
-use crate::labels::{ADDRESS_LABEL, MDNS_LABEL};
-use crate::model::*;
 use crate::state::State;
+use skep_model::labels::{ADDRESS_LABEL, MDNS_LABEL};
+use skep_model::*;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 

@@ -11,9 +11,9 @@ use super::message::{BUCKETS, DigestEntry, GossipMessage};
 use super::record::Stamp;
 use super::swim::is_down;
 use super::{Gossip, NODES_MAX};
-use crate::model::{Millis, NodeId};
 use crate::wire::Contact;
 use foca::Member;
+use skep_model::{Millis, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Interval between comparisons with a random partner, in ms.

@@ -9,8 +9,8 @@ use super::message::{GossipMessage, MESSAGE_TARGET_BYTES};
 use super::record::{Delta, MergeOutcome, Record, Stamp, changed_keys};
 use super::{Gossip, NODES_MAX};
 use crate::codec::gossip_parts::PartKey;
-use crate::model::{Millis, NodeId};
 use crate::wire::Body;
+use skep_model::{Millis, NodeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Minimum interval between publications of this node's record, in ms.

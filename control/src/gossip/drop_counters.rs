@@ -2,7 +2,7 @@
 //!
 //! Invariant: a peer cannot flood the log, because a line is written only when a count has doubled.
 
-use crate::model::NodeId;
+use skep_model::NodeId;
 
 /// The reason for rejecting input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

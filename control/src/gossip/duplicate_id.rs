@@ -12,7 +12,7 @@
 //! earlier run.
 
 use super::identity::Identity;
-use crate::model::Millis;
+use skep_model::Millis;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 

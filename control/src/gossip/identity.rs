@@ -3,9 +3,9 @@
 //! Invariant: of two identities of one node, every member prefers the same one, in whatever order
 //! they arrive.
 
-use crate::model::{BASE36, ID_LEN, NodeId};
 use crate::wire::Contact;
 use serde::{Deserialize, Serialize};
+use skep_model::{BASE36, ID_LEN, NodeId};
 use std::net::SocketAddr;
 
 /// One identity of a node. The larger in (incarnation, leaving, boot ID, address)

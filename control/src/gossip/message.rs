@@ -6,9 +6,9 @@
 use super::identity::Identity;
 use super::nat::NatMapping;
 use super::record::{Delta, Stamp};
-use crate::model::NodeId;
 use foca::Member;
 use serde::{Deserialize, Serialize};
+use skep_model::NodeId;
 
 /// Number of buckets that nodes are hashed into for digest comparison.
 pub(super) const BUCKETS: usize = 64;

@@ -38,8 +38,6 @@ pub use record::{Keys, Record, Stamp};
 pub(crate) use swim::PROBE_MS;
 
 use crate::codec::gossip_parts;
-use crate::model::{Millis, NodeId};
-use crate::random::Random;
 use crate::wire::Contact;
 use anti_entropy::AntiEntropy;
 use broadcast::Broadcaster;
@@ -50,6 +48,8 @@ use identity::{Identity, NodeKey};
 use message::GossipMessage;
 use nat::NatDetector;
 use pings::Pings;
+use skep_model::random::Random;
+use skep_model::{Millis, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use swim::Swim;

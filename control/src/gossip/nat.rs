@@ -7,8 +7,8 @@
 
 use super::Gossip;
 use super::message::GossipMessage;
-use crate::model::NodeId;
 use serde::{Deserialize, Serialize};
+use skep_model::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 

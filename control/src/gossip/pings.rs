@@ -12,10 +12,10 @@ use super::message::GossipMessage;
 use super::neighbours::PARTNERS;
 use super::swim::is_down;
 use super::{Gossip, NODES_MAX, PROBE_MS};
-use crate::model::{Millis, NodeId};
 use crate::stalls::STALL_MS_MAX;
 use crate::wire::Contact;
 use foca::{Member, State};
+use skep_model::{Millis, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Interval between pings of one node, in ms.

@@ -7,7 +7,7 @@
 
 use super::Gossip;
 use super::identity::{Identity, NodeKey};
-use crate::model::{Millis, NodeId};
+use skep_model::{Millis, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A member that has missed a probe is pinged this often before it counts as out of reach.

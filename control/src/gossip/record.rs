@@ -10,9 +10,9 @@
 
 use crate::codec::gossip_parts::*;
 use crate::codec::{decode, encode};
-use crate::model::*;
 use crate::wire::{Body, Images};
 use serde::{Deserialize, Serialize};
+use skep_model::*;
 use std::collections::BTreeSet;
 
 /// Signs this node's record and verifies those of other nodes.

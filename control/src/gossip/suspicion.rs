@@ -9,8 +9,8 @@
 //! and the results of this node's probes are accepted at once. No timer runs while idle.
 
 use super::identity::Identity;
-use crate::model::{Millis, NodeId};
 use foca::{Member, State};
+use skep_model::{Millis, NodeId};
 use std::collections::BTreeMap;
 
 /// How long a suspicion is remembered after its deadline, for reports that arrive late, in ms.

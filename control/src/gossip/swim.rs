@@ -11,13 +11,13 @@ use super::reach::Reach;
 use super::relays::{Relays, Routing};
 use super::suspicion::{self, Suspicions};
 use super::swim_codec::PostcardCodec;
-use crate::model::{Millis, NodeId};
-use crate::random::Random;
 use crate::wire::{Contact, DATAGRAM_MAX};
 use foca::{
     AccumulatingRuntime, Codec, Config, Foca, Member, Message, NoCustomBroadcast,
     OwnedNotification, Runtime, State, Timer,
 };
+use skep_model::random::Random;
+use skep_model::{Millis, NodeId};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::num::{NonZeroU8, NonZeroUsize};

@@ -11,7 +11,7 @@
 
 use super::outbox::Outbox;
 use super::*;
-use crate::model::alerts::Alert;
+use skep_model::alerts::Alert;
 
 /// A change that has lasted this long joins one that is due, so that they can share a message.
 const JOIN_MS: u64 = 9_000;

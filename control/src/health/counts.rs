@@ -1,27 +1,6 @@
 //! Counts the tasks and failures of each service. The other managers get the leader's counts.
 
 use super::*;
-use serde::{Deserialize, Serialize};
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct TaskCounts {
-    /// The swarm's tasks by state.
-    pub tasks: BTreeMap<String, u64>,
-    /// By name.
-    pub services: BTreeMap<String, ServiceTally>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ServiceTally {
-    pub desired: u64,
-    pub running: u64,
-    /// The failed tasks that this leader has seen.
-    pub failures: u64,
-    /// When a task of a job last completed, as far as this leader knows. `None` for other services.
-    pub last_success: Option<WallTime>,
-}
 
 /// What outlives the tasks that it was counted from.
 #[derive(Debug, Default)]

@@ -1,8 +1,8 @@
 //! Finds the disks with data that have failed, and the data that is not what the record knows.
 
 use super::*;
-use crate::model::data_report::DiskFault;
 use crate::volumes::known::{KnownData, Writers};
+use skep_model::data_report::DiskFault;
 
 /// A disk may be mounted this many ms after its board has joined the fleet.
 const LATE_DISK_MS: u64 = 15_000;

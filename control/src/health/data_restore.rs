@@ -1,7 +1,7 @@
 //! Finds a restore that is stuck, or that has failed after its client had gone.
 
 use super::*;
-use crate::model::data_restore::{DataRestore, RestoreStage};
+use skep_model::data_restore::{DataRestore, RestoreStage};
 
 /// Time for a restore's services to stop, in ms.
 const OBSTACLE_MS: u64 = 60_000;

@@ -4,8 +4,8 @@
 //! Invariant: a message fits the smallest limit of those receivers and of ntfy.
 
 use super::*;
-use crate::model::alerts::Alert;
 use serde_json::{Value, json};
+use skep_model::alerts::Alert;
 
 /// ntfy takes a larger body for an attachment.
 const BODY_BYTES_MAX: usize = 4_096;
@@ -53,7 +53,7 @@ impl Message {
 
     /// Returns news of the sites that `name` stands for. `seconds` is the Unix time.
     pub fn of_sites(name: &str, conditions: &[Condition], is_firing: bool, seconds: i64) -> Self {
-        let wall = WallTime(seconds.saturating_mul(crate::model::SECOND));
+        let wall = WallTime(seconds.saturating_mul(skep_model::SECOND));
         let alert = |condition: &Condition| Alert {
             condition: condition.clone(),
             starts_at: wall,

@@ -34,24 +34,24 @@ mod settings;
 mod storage;
 mod updates;
 
-pub use crate::model::alerts::{AlertRequest, AlertSettings};
-pub use crate::model::health::{
-    AgentFaults, AgentWarning, Condition, Kind, ObjectType, Severity, Topic,
-};
 pub use alerts::{Notifier, Role};
-pub use counts::{ServiceTally, TaskCounts};
 pub use credentials::FoundCredential;
 pub use handover::SentAlerts;
 pub use message::Message;
-pub use sensors::{Reading, Sensors, low_space_bytes};
+pub use sensors::{Sensors, low_space_bytes};
+pub use skep_model::alerts::{AlertRequest, AlertSettings};
+pub use skep_model::health::{
+    AgentFaults, AgentWarning, Condition, Kind, ObjectType, Reading, ServiceTally, Severity,
+    TaskCounts, Topic,
+};
 pub use storage::BACKUP_AGE_SECONDS_MAX;
 
 use crate::distribution::copies;
-use crate::format::secrecy;
-use crate::model::alerts::Ledger;
-use crate::model::health::Key;
-use crate::model::*;
 use crate::view::View;
+use skep_model::alerts::Ledger;
+use skep_model::health::Key;
+use skep_model::secrecy;
+use skep_model::*;
 use std::collections::BTreeMap;
 
 /// How often each manager calls [`Monitor::assess`], in ms.

@@ -1,8 +1,8 @@
 //! Finds a nightly backup that has failed, is overdue, or waits for the owner.
 
 use super::*;
-use crate::model::nightly::NightlyBackup;
 use crate::nightly::{overdue_seconds, time};
+use skep_model::nightly::NightlyBackup;
 
 /// Time for a fleet that was off to catch up, in ms.
 const CATCH_UP_MS: u64 = 900_000;

@@ -4,8 +4,8 @@
 use super::rollouts::Rollouts;
 use super::sensors::{HOT_CELSIUS, UNDERVOLTAGE_MINUTES};
 use super::*;
-use crate::labels::{ADDRESS_LABEL, MDNS_LABEL};
 use crate::view::Reachability;
+use skep_model::labels::{ADDRESS_LABEL, MDNS_LABEL};
 use std::collections::BTreeSet;
 
 /// A node that does not answer for this many ms is down, even if its tasks still wait for it.

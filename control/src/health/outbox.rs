@@ -4,7 +4,7 @@
 
 use super::alerts::Role;
 use super::*;
-use crate::model::alerts::Alert;
+use skep_model::alerts::Alert;
 
 /// The longest pause between two attempts while the receiver does not answer, in ms.
 const RETRY_MS_MAX: u64 = 30_000;

@@ -1,8 +1,8 @@
 //! Finds an upgrade or an OS update that will not reach the other boards without its owner.
 
 use super::*;
-use crate::model::os::OsUpdate;
 use crate::upgrade::{OsRollout, Phase, Rollout};
+use skep_model::os::OsUpdate;
 
 /// Time for a manager to return from its own turn, for which the others wait, in ms.
 const BLOCKED_MS: u64 = 600_000;

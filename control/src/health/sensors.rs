@@ -2,7 +2,7 @@
 //! value near its threshold sends one alert.
 
 use super::*;
-use crate::model::health::MachineFaults;
+use skep_model::health::MachineFaults;
 
 /// A Raspberry Pi throttles its CPUs from this temperature on, in degrees Celsius.
 pub(super) const HOT_CELSIUS: f64 = 80.0;
@@ -13,18 +13,6 @@ pub(super) const UNDERVOLTAGE_MINUTES: u64 = 10;
 /// Returns the free space below which a disk of `size` bytes is nearly full.
 pub fn low_space_bytes(size: u64) -> u64 {
     (size / 10).min(1_000_000_000)
-}
-
-/// One measurement of a machine.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Reading {
-    /// Of the data directory's file system.
-    pub disk_bytes: u64,
-    pub free_bytes: u64,
-    /// It has no free inode, or the last write of the node's state failed.
-    pub refuses_writes: bool,
-    pub is_read_only: bool,
-    pub celsius: Option<f64>,
 }
 
 #[derive(Debug, Default)]

@@ -1,13 +1,13 @@
 //! Finds the conditions of services and stacks, from the tasks that the leader knows.
 
 use super::*;
-use crate::calendar::is_scheduled;
-use crate::model::constraint::Eligibility;
-use crate::model::data_restore::DataRestore;
-use crate::model::health::AutomaticRollback;
-use crate::model::stack::StackHistory;
-use crate::model::updates::{Update, UpdateStage};
 use crate::stack::Evidence;
+use skep_model::calendar::is_scheduled;
+use skep_model::constraint::Eligibility;
+use skep_model::data_restore::DataRestore;
+use skep_model::health::AutomaticRollback;
+use skep_model::stack::StackHistory;
+use skep_model::updates::{Update, UpdateStage};
 use std::collections::BTreeSet;
 
 /// Time for a task to start before it is missing, in ms, unless it has an error.

@@ -4,7 +4,7 @@
 use super::*;
 use crate::catalog::listing::is_catalog_config;
 use crate::catalog::route_warnings;
-use crate::labels::{self, Scope};
+use skep_model::labels::{self, Scope};
 
 pub(super) fn find(view: View<'_>) -> Vec<Finding> {
     let Some(cluster) = view.cluster() else {

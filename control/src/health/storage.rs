@@ -1,10 +1,10 @@
 //! Finds the images and volumes that one more lost card would cost.
 
 use super::*;
-use crate::model::LEAVE_DATA_LABEL;
-use crate::model::backup::LastBackup;
-use crate::model::replication::{CopyState, CopyStatus, FailoverLog, VolumeStatus, diverged_from};
 use crate::volumes::data::{ServiceData, removal_command};
+use skep_model::LEAVE_DATA_LABEL;
+use skep_model::backup::LastBackup;
+use skep_model::replication::{CopyState, CopyStatus, FailoverLog, VolumeStatus, diverged_from};
 
 /// Time for a copy that is on its way to arrive, in ms.
 const TRANSFER_MS: u64 = 600_000;
@@ -49,7 +49,7 @@ pub(super) fn find(view: View<'_>, images: &[copies::Status<'_>]) -> Vec<Finding
                          volume {aside}",
                         host.display_name()
                     ),
-                    crate::model::replication::diverged_remedy(aside, host.display_name()),
+                    skep_model::replication::diverged_remedy(aside, host.display_name()),
                 ),
             );
         }

@@ -1,10 +1,10 @@
 //! Finds the images that have a newer one, and the automatic updates that wait or have failed.
 
 use super::*;
-use crate::model::stack::{RevisionStatus, StackHistory};
-use crate::model::updates::{Preparation, Protection, Update, UpdateStage, short_digest};
 use crate::state::State;
 use crate::updates::{Standing, Wait, Wanted, wanted};
+use skep_model::stack::{RevisionStatus, StackHistory};
+use skep_model::updates::{Preparation, Protection, Update, UpdateStage, short_digest};
 
 /// How long a wait may last that usually ends by itself, in ms. It covers a night without an uplink.
 const PASSING_MS: u64 = 24 * 3_600_000;

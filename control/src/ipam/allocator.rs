@@ -5,10 +5,10 @@
 //! or that it has already returned. Only one Raft proposal is in flight at a time, so two
 //! allocators cannot return the same address before the first result is applied.
 
-use super::subnet::{Subnet, ip_to_bits};
-use crate::error::ApiError;
-use crate::model::*;
 use crate::state::State;
+use skep_model::error::ApiError;
+use skep_model::subnet::{Subnet, ip_to_bits};
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;

@@ -1,4 +1,3 @@
 //! IP address management for cluster networks: subnets, addresses and VNIs.
 
 pub(crate) mod allocator;
-pub(crate) mod subnet;

@@ -5,7 +5,7 @@
 //! the others. The node queries the leader, and a quorum confirms the response. While the node has
 //! a leader, rejections by other peers are ignored.
 
-use crate::model::{Millis, NodeId};
+use skep_model::{Millis, NodeId};
 
 /// Minimum interval between queries, in ms. Each may cause a new certificate to be issued.
 const QUERY_INTERVAL_MS: u64 = 5_000;

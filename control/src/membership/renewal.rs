@@ -4,9 +4,9 @@
 //! signing CA changes. A node without an RTC does not know how long it was off, so it also trusts a
 //! manager that rejects its certificate as expired.
 
-use crate::model::{Millis, NodeId, NodeRole};
 use crate::view::View;
 use crate::wire::Contact;
+use skep_model::{Millis, NodeId, NodeRole};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -22,14 +22,6 @@ const EXPIRY_RENEWAL_INTERVAL_MS: u64 = 3_600_000;
 /// Maximum number of addresses that wait to be tried for a renewal.
 const CALLERS_MAX: usize = 8;
 
-/// Returns a certificate's renewal time, between one half and two thirds of its validity period.
-/// `jitter` is random, and keeps nodes from renewing together. Times are in seconds since 1970.
-pub fn renew_at(signed_at: u64, not_after: u64, jitter: u8) -> u64 {
-    let lifetime = not_after.saturating_sub(signed_at);
-    let jitter = (lifetime / 6).saturating_mul(u64::from(jitter)) / 256;
-    signed_at + lifetime / 2 + jitter
-}
-
 /// Returns how long to sleep before the next check, given the time until a renewal is due. `None`
 /// means that the node has no certificate to renew.
 pub fn idle_sleep(time_to_renewal: Option<Duration>) -> Duration {
@@ -40,7 +32,7 @@ pub fn idle_sleep(time_to_renewal: Option<Duration>) -> Duration {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CertificateStatus {
     pub role: NodeRole,
-    /// The result of [`renew_at`].
+    /// When it is due for renewal, in seconds since 1970.
     pub renew_at: u64,
     /// Whether its issuer is the cluster's current signing CA, as far as the node knows.
     pub is_from_current_ca: bool,
@@ -192,13 +184,6 @@ mod tests {
         renew_at: 1_000,
         is_from_current_ca: true,
     };
-
-    #[test]
-    fn the_renewal_time_is_between_one_half_and_two_thirds_of_the_lifetime() {
-        assert_eq!(renew_at(100, 700, 0), 400);
-        assert_eq!(renew_at(100, 700, u8::MAX), 499);
-        assert_eq!(renew_at(100, 50, u8::MAX), 100);
-    }
 
     #[test]
     fn a_renewal_is_due_at_its_time_or_for_another_role_or_ca() {

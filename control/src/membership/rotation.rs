@@ -4,8 +4,8 @@
 //! then retires the old CA. As in Swarm, a node that is down blocks this until it returns or is
 //! removed.
 
-use crate::model::{Cluster, TlsDescription};
 use crate::view::View;
+use skep_model::{Cluster, TlsDescription};
 use std::time::Duration;
 
 /// Interval at which a manager checks the [`progress`] of a rotation.

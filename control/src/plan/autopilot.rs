@@ -8,8 +8,8 @@
 //! - A site does not stay with two managers.
 
 use super::*;
-use crate::labels::AUTOPILOT_LABEL;
-use crate::model::site::Site;
+use skep_model::labels::AUTOPILOT_LABEL;
+use skep_model::site::Site;
 
 /// A manager is replaced after being down for this many milliseconds, which is longer than a
 /// reboot.

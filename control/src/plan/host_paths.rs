@@ -7,10 +7,10 @@
 //! for a service that would write to it.
 
 use super::*;
-use crate::format::shell_word;
 use crate::state::revise::leaves_data;
 use crate::volumes::data::ServiceData;
 use PathRole::{Creating, Holding, Released};
+use skep_units::shell_word;
 
 /// Why a task cannot start on a node now, the most useful reason first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]

@@ -7,9 +7,9 @@
 //! finds the same services from the history and the tasks.
 
 use super::*;
-use crate::model::replication::WaysBack;
-use crate::model::stack::StackHistory;
 use crate::state::spec_diff::is_same_task;
+use skep_model::replication::WaysBack;
+use skep_model::stack::StackHistory;
 
 /// The part of a project that stays at its current revision when that fails.
 #[derive(Debug)]

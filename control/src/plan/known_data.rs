@@ -2,11 +2,11 @@
 //! and finds the data that is gone.
 
 use super::*;
-use crate::format::shell_word;
-use crate::model::backup::BackedUpData;
-use crate::model::data_report::{DataReport, data_title};
-use crate::model::identity::{Comparison, compare};
 use crate::volumes::known::{KnownData, Writers};
+use skep_model::backup::BackedUpData;
+use skep_model::data_report::{DataReport, data_title};
+use skep_model::identity::{Comparison, compare};
+use skep_units::shell_word;
 
 /// The most records of data that no service mounts. Those that have not changed for longest go first.
 const UNUSED_MAX: usize = 512;

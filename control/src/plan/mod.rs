@@ -38,12 +38,12 @@ pub(crate) use slots::{WantedSlot, wanted_slots};
 pub(crate) use steps::{StepJudge, StepState, Steps};
 
 use crate::ipam::allocator::{AllocationError, Allocator};
-use crate::model::*;
-use crate::random::Random;
 use crate::state::{Change, State, socket_users};
 use crate::volumes;
 use scheduler::filter::{FailureCounts, FilterFailure, Requirement, explain};
 use scheduler::node_usage::NodeLoads;
+use skep_model::random::Random;
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The planner's input snapshot.

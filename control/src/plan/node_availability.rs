@@ -3,7 +3,7 @@
 //! Invariant: none of this is replicated. A new leader starts with [`NodeLiveness::Unknown`] for
 //! every node.
 
-use crate::model::*;
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 

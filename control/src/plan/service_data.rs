@@ -14,7 +14,7 @@ pub(super) fn note_starts(pass: &mut PlanPass<'_>) {
             continue;
         }
         let known: Option<ServiceData> = state.record(&spec.name);
-        let keeps_volumes = crate::model::replication::keeps_volumes(&spec.labels);
+        let keeps_volumes = skep_model::replication::keeps_volumes(&spec.labels);
         if known.is_none() && !keeps_volumes && !volumes::data::has_data(state, service) {
             continue;
         }

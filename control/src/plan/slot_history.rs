@@ -4,9 +4,7 @@
 //! Invariant: an attempt that was stopped, or that lacked its node, is no failure. One that lacks
 //! its image or its link does not end: its node keeps it waiting.
 
-use crate::model::{
-    Attempt, MONITOR_NANOS, Millis, Observed, PERIOD_MS_MIN, ServiceSpec, TaskState,
-};
+use skep_model::{Attempt, MONITOR_NANOS, Millis, Observed, PERIOD_MS_MIN, ServiceSpec, TaskState};
 
 /// This many failures in a row are a crash loop. Fewer are common while a database starts.
 const CRASHES_MIN: u32 = 3;
@@ -175,8 +173,8 @@ fn run_ms(attempt: &Attempt) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{NODE_DOWN_ERROR, RestartPolicy, SECOND, TaskStatus};
     use TaskState::{Complete, Failed, Ready, Rejected, Running, Shutdown};
+    use skep_model::{NODE_DOWN_ERROR, RestartPolicy, SECOND, TaskStatus};
 
     /// Each attempt's state, its error, and the seconds for which it ran.
     type Script<'a> = &'a [(TaskState, &'a str, u64)];

@@ -1,10 +1,10 @@
 //! Finds the *steps* of a stack, such as its migrations, and judges how far each is. The planner's
 //! updates and the verdict on a release both ask here, so they cannot disagree.
 
-use crate::calendar::is_scheduled;
-use crate::model::stack::StackHistory;
 use crate::plan::*;
 use crate::state::dependencies::DependencyGraph;
+use skep_model::calendar::is_scheduled;
+use skep_model::stack::StackHistory;
 
 /// How long others wait for a step that may be a server, in ms.
 const IMPLIED_WAIT_MS: u64 = 300_000;

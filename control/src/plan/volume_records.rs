@@ -59,7 +59,7 @@ pub(super) fn reported_kept_volumes(
     let node = task
         .node
         .as_ref()
-        .filter(|_| crate::model::replication::keeps_volumes(&service.spec.labels));
+        .filter(|_| skep_model::replication::keeps_volumes(&service.spec.labels));
     let inventory = node.and_then(|node| input.reaches.storage(node)?.volumes.as_ref());
     let prefix = kept_volume_prefix(&service.spec.name, task.slot);
     let names = inventory

@@ -3,7 +3,7 @@
 //! Invariant: no key is both a client's and a node's.
 
 use super::*;
-use crate::model::access_key::{AccessKey, AccessRequest, CaLineage, Role, check_name};
+use skep_model::access_key::{AccessKey, AccessRequest, CaLineage, Role, check_name};
 
 /// Number of CA rotations that a client may miss.
 const ROTATIONS_MAX: usize = 16;
@@ -15,7 +15,7 @@ pub(super) fn evaluate(state: &State, request: AccessRequest) -> Outcome {
     };
     Ok(Accepted {
         changes: Vec::from_iter(change),
-        reply: RequestReply::Done.into(),
+        reply: RequestReply::Done,
     })
 }
 

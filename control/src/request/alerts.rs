@@ -1,7 +1,7 @@
 //! Stores where alerts go, and which have been sent.
 
 use super::*;
-use crate::model::alerts::{AlertRequest, AlertSettings, Ledger};
+use skep_model::alerts::{AlertRequest, AlertSettings, Ledger};
 
 /// The name begins each message, and must leave room for the cause on a phone's lock screen.
 const NAME_BYTES_MAX: usize = 64;
@@ -33,6 +33,6 @@ pub(super) fn evaluate(state: &State, request: AlertRequest) -> Outcome {
             changes.extend(state.put_record("", &settings)?);
         }
     }
-    let reply = RequestReply::Done.into();
+    let reply = RequestReply::Done;
     Ok(Accepted { changes, reply })
 }

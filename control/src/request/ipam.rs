@@ -2,7 +2,7 @@
 //! messages, and takes missing ones from the cluster's address pools.
 
 use super::*;
-use crate::ipam::subnet::{Subnet, ip_to_bits};
+use skep_model::subnet::{Subnet, ip_to_bits};
 use std::net::IpAddr;
 
 /// Docker's default address pool.

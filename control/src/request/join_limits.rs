@@ -11,9 +11,8 @@
 //! leader shortens that by at most one step.
 
 use super::*;
-use crate::format::units;
-use crate::labels::JOIN_PREFIX;
 use crate::state::records::{JOIN_LEDGER, Record, RecordKind};
+use skep_model::labels::JOIN_PREFIX;
 
 /// The value of an `expires-after` label that removes the limit.
 const NEVER: &str = "never";
@@ -185,7 +184,7 @@ fn parse(labels: &Labels, role: NodeRole) -> Result<(Option<u64>, Option<u64>), 
     });
     let lifetime = labels.get(names.expires_after);
     let lifetime = lifetime.filter(|text| *text != NEVER).map(|text| {
-        let nanos = units::parse_duration(text).ok();
+        let nanos = skep_units::parse_duration(text).ok();
         let millis = nanos.and_then(|nanos| u64::try_from(nanos / NANOS_PER_MS).ok());
         let hint = "a duration from 1s, such as 90m or 48h, or never";
         let millis = millis.filter(|millis| *millis >= STEP_MS_MIN);

@@ -1,9 +1,9 @@
 //! Records that a client has written a backup.
 
 use super::*;
-use crate::model::backup::{BackedUpData, BackupLog, CompleteBackup, LastBackup, LoggedBackup};
-use crate::model::data_report::RECORDED_MARKS_MAX;
 use crate::volumes::data::has_data;
+use skep_model::backup::{BackedUpData, BackupLog, CompleteBackup, LastBackup, LoggedBackup};
+use skep_model::data_report::RECORDED_MARKS_MAX;
 
 /// The log covers a month of nights.
 const ENTRIES_MAX: usize = 31;
@@ -51,6 +51,6 @@ pub(super) fn log(context: &Context<'_>, backup: CompleteBackup) -> Outcome {
     }
     Ok(Accepted {
         changes,
-        reply: RequestReply::Done.into(),
+        reply: RequestReply::Done,
     })
 }

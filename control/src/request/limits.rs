@@ -4,7 +4,8 @@
 //! rejected here.
 
 use super::*;
-use crate::limits::{MEMORY_LABEL, SMALL_SPEC_BYTES_MAX, SwarmLimits, estimated_size};
+use crate::limits::{SMALL_SPEC_BYTES_MAX, SwarmLimits, estimated_size};
+use skep_model::labels::MEMORY_LABEL;
 
 /// Checks a request's changes against the size limits.
 pub(super) fn check(state: &State, changes: &[Change]) -> Result<(), ApiError> {

@@ -5,7 +5,7 @@
 
 use super::*;
 use crate::ipam::allocator::requested_ips;
-use crate::ipam::subnet::Subnet;
+use skep_model::subnet::Subnet;
 
 /// `IFNAMSIZ` without the NUL.
 const INTERFACE_BYTES_MAX: usize = 15;

@@ -62,13 +62,13 @@ pub use upgrade::UpgradeRequest;
 pub use upgrade::check_upgrade;
 pub(crate) use validate::check_service;
 
-pub use crate::error::{ApiError, Kind};
+pub use skep_model::error::{ApiError, Kind};
 
 use crate::liveness::Liveness;
-use crate::model::*;
-use crate::random::Random;
 use crate::state::{Change, State};
 use serde::{Deserialize, Serialize};
+use skep_model::random::Random;
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A request to change the desired state. Objects are identified by full id, exact name or unique
@@ -161,7 +161,7 @@ pub enum Request {
     /// Stores the files from which a project was deployed.
     KeepProjectFiles {
         stack: String,
-        files: Box<crate::model::project_files::ProjectFiles>,
+        files: Box<skep_model::project_files::ProjectFiles>,
         /// Otherwise, the files that the fleet has stay.
         replaces: bool,
     },
@@ -170,7 +170,7 @@ pub enum Request {
     /// Shows or changes a replicated volume.
     Volume(replication::VolumeRequest),
     /// Changes where alerts go, or records which were sent.
-    Alerts(crate::model::alerts::AlertRequest),
+    Alerts(skep_model::alerts::AlertRequest),
     /// Creates or revokes a client's key.
     Access(access_key::AccessRequest),
     /// Returns replicated volumes to restore points. The reply has the order's ID.
@@ -178,11 +178,11 @@ pub enum Request {
     /// Hands a restore of a backup to the leader, or takes it a step further.
     DataRestore(Box<data_restore::RestoreOrder>),
     /// Records that a client has written a backup, where that went and what it has.
-    LogBackup(Box<crate::model::backup::CompleteBackup>),
+    LogBackup(Box<skep_model::backup::CompleteBackup>),
     /// Changes the nightly backup, or records how a night has ended.
-    Nightly(Box<crate::model::nightly::NightlyRequest>),
+    Nightly(Box<skep_model::nightly::NightlyRequest>),
     /// Makes the swarm a site, or records its order or its progress.
-    Site(Box<crate::model::site::SiteRequest>),
+    Site(Box<skep_model::site::SiteRequest>),
     /// Changes the update of the boards' own systems.
     Os(Box<OsRequest>),
 }
@@ -346,13 +346,11 @@ fn dispatch(context: &mut Context<'_>, request: Request) -> Outcome {
         Request::LogBackup(backup) => last_backup::log(context, *backup),
         Request::Site(request) => site::evaluate(context, *request),
         Request::Nightly(request) => nightly::evaluate(context, *request),
-        Request::Restore(_) => return Err(swarm::already_in_swarm()),
-        Request::Stack(_) => return Err(ApiError::internal("a stack is not a single request")),
-        Request::DataRestore(_) => {
-            return Err(ApiError::internal("a restore is not a single request"));
-        }
+        Request::Restore(_) => Err(swarm::already_in_swarm()),
+        Request::Stack(_) => Err(ApiError::internal("a stack is not a single request")),
+        Request::DataRestore(_) => Err(ApiError::internal("a restore is not a single request")),
         Request::Volume(_) | Request::RestorePoints(_) | Request::Reboot(..) => {
-            return Err(ApiError::unavailable(crate::error::NOT_THE_LEADER));
+            Err(ApiError::unavailable(skep_model::error::NOT_THE_LEADER))
         }
         Request::Upgrade(request) => upgrade::evaluate(context, *request),
         Request::Os(request) => os::evaluate(context, *request),

@@ -6,17 +6,17 @@
 //! may return to older data, and the condition `DataLeftBehind` then names the newer.
 
 use super::Context;
-use crate::error::ApiError;
-use crate::format::shell_word;
-use crate::model::replication::{is_adopted, keeps_volumes, stands_for};
-use crate::model::stack::StackHistory;
-use crate::model::{
-    Assignment, LEAVE_DATA_LABEL, Mount, ONE_OFF_LABEL, STACK_LABEL, Service, ServiceSpec,
-    holds_data, kept_volume_name,
-};
 use crate::state::revise::leaves_data;
 use crate::volumes::data::{ServiceData, holder, removal_command};
 use crate::volumes::{self, VolumeRecord};
+use skep_model::error::ApiError;
+use skep_model::replication::{is_adopted, keeps_volumes, stands_for};
+use skep_model::stack::StackHistory;
+use skep_model::{
+    Assignment, LEAVE_DATA_LABEL, Mount, ONE_OFF_LABEL, STACK_LABEL, Service, ServiceSpec,
+    holds_data, kept_volume_name,
+};
+use skep_units::shell_word;
 
 const RETARGET_ADVICE: &str = "to keep the data, give that volume a new name in the file and deploy \
     again, and skep prints the command that copies the data to it";
@@ -527,7 +527,7 @@ fn older_kept_volumes(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{COMPOSE_LABEL, Driver, Labels, PROJECT_DRIVER, VolumeOptions};
+    use skep_model::{COMPOSE_LABEL, Driver, Labels, PROJECT_DRIVER, VolumeOptions};
 
     /// Returns a service with one mount at `/data`, of the form that `source` suggests.
     fn service(source: &str) -> ServiceSpec {

@@ -1,6 +1,6 @@
 //! Generates Docker-style two-word names for unnamed services.
 
-use crate::random::Random;
+use skep_model::random::Random;
 
 const ADJECTIVES: [&str; 32] = [
     "able", "amber", "bold", "brisk", "busy", "calm", "clever", "cosy", "eager", "early", "fair",

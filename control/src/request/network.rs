@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::ipam::allocator;
-use crate::ipam::subnet::Subnet;
+use skep_model::subnet::Subnet;
 use std::net::SocketAddr;
 
 const MACVLAN: &str = "macvlan";
@@ -31,7 +31,7 @@ pub(super) fn ingress(
 
 pub(super) fn create(context: &mut Context<'_>, mut spec: NetworkSpec) -> Outcome {
     let Some(cluster) = context.state.cluster() else {
-        return Err(ApiError::unavailable(crate::error::NOT_A_MANAGER));
+        return Err(ApiError::unavailable(skep_model::error::NOT_A_MANAGER));
     };
     super::validate::name(&spec.name)?;
     if context.state.network_named(&spec.name).is_some() {

@@ -3,7 +3,7 @@
 //! Invariant: a schedule is replaced only by one that has stored a backup, or by a site's order.
 
 use super::*;
-use crate::model::nightly::{Night, NightlyBackup, NightlyRequest, Schedule, is_url};
+use skep_model::nightly::{Night, NightlyBackup, NightlyRequest, Schedule, is_url};
 
 pub(super) fn evaluate(context: &Context<'_>, request: NightlyRequest) -> Outcome {
     let state = context.state;
@@ -19,7 +19,7 @@ pub(super) fn evaluate(context: &Context<'_>, request: NightlyRequest) -> Outcom
     };
     Ok(Accepted {
         changes: change.into_iter().collect(),
-        reply: RequestReply::Done.into(),
+        reply: RequestReply::Done,
     })
 }
 

@@ -3,8 +3,8 @@
 //! Invariant: a swarm never has boards in the turns of an OS update and of an upgrade at once.
 
 use super::*;
-use crate::keyfile::{self, Keyfile};
-use crate::model::os::{OsRelease, OsUpdate};
+use skep_model::os::{OsRelease, OsUpdate};
+use skep_uplink::keyfile::{self, Keyfile};
 
 /// Maximum size of a release as JSON, in bytes. It must fit into a site's order.
 const RELEASE_BYTES_MAX: usize = 192 << 10;
@@ -168,7 +168,7 @@ fn check_boards(state: &State, release: &OsRelease) -> Result<(), ApiError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::stack::ReleaseNumber;
+    use skep_model::stack::ReleaseNumber;
 
     /// A swarm of one board.
     struct Swarm {

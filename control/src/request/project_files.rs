@@ -1,9 +1,9 @@
 //! Stores the files from which a project was deployed.
 
 use super::*;
-use crate::model::project_files::{FILE_BYTES_MAX, FILES_MAX, ProjectFiles};
-use crate::model::stack::StackHistory;
 use crate::volumes::data::ServiceData;
+use skep_model::project_files::{FILE_BYTES_MAX, FILES_MAX, ProjectFiles};
+use skep_model::stack::StackHistory;
 
 /// The most bytes of one project's record, with its paths and its encoding.
 const RECORD_BYTES_MAX: usize = 2 * FILE_BYTES_MAX;
@@ -39,7 +39,7 @@ pub(super) fn evaluate(
     }
     Ok(Accepted {
         changes,
-        reply: RequestReply::Done.into(),
+        reply: RequestReply::Done,
     })
 }
 
@@ -138,7 +138,7 @@ fn put(state: &State, stack: &str, files: &ProjectFiles) -> Result<Vec<Change>, 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::project_files::KeptFile;
+    use skep_model::project_files::KeptFile;
 
     fn project(files: &[(&str, usize)]) -> ProjectFiles {
         let mut project = ProjectFiles::default();
@@ -178,7 +178,7 @@ mod tests {
         let mut history = StackHistory::default();
         let run = |state: &mut State, history: &mut StackHistory, number| {
             if history.revision(number).is_none() {
-                history.revisions.push(crate::model::stack::StackRevision {
+                history.revisions.push(skep_model::stack::StackRevision {
                     number,
                     previous: Some(history.rollout.revision),
                     ..Default::default()

@@ -71,7 +71,7 @@ pub(crate) fn evaluate(
     }
     Ok(Accepted {
         changes: Vec::from_iter(state.put_record("", &reboots)?),
-        reply: RequestReply::Done.into(),
+        reply: RequestReply::Done,
     })
 }
 

@@ -5,12 +5,12 @@
 //! - A setting of the backup that the fleet does not have afterwards is named.
 
 use super::*;
-use crate::model::access_key::{AccessKey, AccessRequest};
-use crate::model::alerts::{AlertSettings, Ledger};
-use crate::model::data_restore::SavedSettings;
-use crate::model::stack::{BundlePassphrase, LatestRelease};
 use Fate::{Internal, Listed, Returns};
 use serde_json::Value;
+use skep_model::access_key::{AccessKey, AccessRequest};
+use skep_model::alerts::{AlertSettings, Ledger};
+use skep_model::data_restore::SavedSettings;
+use skep_model::stack::{BundlePassphrase, LatestRelease};
 
 /// What a restore does with a setting. The text is what the owner calls it.
 #[derive(Clone, Copy)]

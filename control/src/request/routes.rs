@@ -6,7 +6,7 @@
 use super::*;
 use crate::catalog::listing::is_catalog_config;
 use crate::catalog::route_warnings;
-use crate::labels::ROUTE_LABEL;
+use skep_model::labels::ROUTE_LABEL;
 
 pub(crate) fn with_route_warnings(state: &State, mut accepted: Accepted) -> Accepted {
     match &mut accepted.reply {

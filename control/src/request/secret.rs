@@ -200,7 +200,7 @@ pub(super) fn check_references(state: &State, spec: &ContainerSpec) -> Result<()
 }
 
 fn lacks_data(spec: &FileSpec) -> bool {
-    spec.data.is_empty() && !spec.labels.contains_key(crate::model::EMPTY_LABEL)
+    spec.data.is_empty() && !spec.labels.contains_key(skep_model::EMPTY_LABEL)
 }
 
 pub(crate) fn check(kind: FileKind, spec: &FileSpec) -> Result<(), ApiError> {

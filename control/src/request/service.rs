@@ -2,11 +2,11 @@
 
 use super::ports::{FreePorts, OtherPorts};
 use super::*;
-use crate::calendar::is_scheduled;
 use crate::floating;
 use crate::ipam::allocator::{self, Allocator};
-use crate::labels;
 use crate::state::not_found;
+use skep_model::calendar::is_scheduled;
+use skep_model::labels;
 
 /// Maximum number of nodes named in the warnings about a port that host processes use.
 const LISTED_NODES_MAX: usize = 3;

@@ -7,8 +7,8 @@
 //! - A paused update stays paused while its tasks fail, unless the tasks or its settings change.
 
 use super::*;
-use crate::calendar::is_scheduled;
 use crate::state::spec_diff::{RevisionComparer, has_same_tasks};
+use skep_model::calendar::is_scheduled;
 
 /// Completes `service`, which is `current` with a new spec and ports. Returns a warning if its
 /// update stays paused.

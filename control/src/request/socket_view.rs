@@ -1,11 +1,11 @@
 //! Warns of a project's service whose constraints allow a node on which its socket would not show it
 //! the containers of all nodes.
 
-use crate::model::constraint::Constraint;
-use crate::model::*;
 use crate::state::State;
 use crate::state::kept_access::KeptAccess;
 use crate::state::socket_users::{looks_at_other_nodes, needs_manager};
+use skep_model::constraint::Constraint;
+use skep_model::*;
 
 pub(super) fn warning(state: &State, spec: &ServiceSpec) -> Option<String> {
     let wants_all_nodes = is_compose(&spec.labels) && looks_at_other_nodes(spec);

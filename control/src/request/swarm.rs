@@ -1,7 +1,7 @@
 //! Creates, updates and leaves a cluster.
 
 use super::*;
-use crate::ipam::subnet::Subnet;
+use skep_model::subnet::Subnet;
 use std::net::{IpAddr, SocketAddr};
 
 /// Minimum lifetime of a node certificate, as in Docker.
@@ -405,7 +405,7 @@ pub(super) fn retire_ca(context: &mut Context<'_>) -> Outcome {
 
 pub(super) fn current_cluster<'a>(context: &Context<'a>) -> Result<&'a Cluster, ApiError> {
     let cluster = context.state.cluster();
-    cluster.ok_or_else(|| ApiError::unavailable(crate::error::NOT_A_MANAGER))
+    cluster.ok_or_else(|| ApiError::unavailable(skep_model::error::NOT_A_MANAGER))
 }
 
 pub(super) fn with_defaults(mut spec: ClusterSpec) -> ClusterSpec {

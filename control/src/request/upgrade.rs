@@ -43,7 +43,7 @@ pub enum UpgradeRequest {
 pub(super) fn evaluate(context: &mut Context<'_>, request: UpgradeRequest) -> Outcome {
     let stored = context.state.upgrade();
     let existing = || ApiError::conflict("this swarm has no upgrade: start one with an archive");
-    let os_update = context.state.record::<crate::model::os::OsUpdate>("");
+    let os_update = context.state.record::<skep_model::os::OsUpdate>("");
     let os_rollout = os_update.map(|update| update.rollout);
     let upgrade = match request {
         UpgradeRequest::Start(spec) => {

@@ -1,14 +1,14 @@
 //! Validates specs, with Docker's error messages. Does not use the cluster state.
 
 use super::ApiError;
-use crate::calendar::CronSchedule;
 use crate::catalog;
 use crate::catalog::reload::{RELOAD_LABEL, Reload};
-use crate::labels::{self, Scope};
 use crate::limits::PORTS_MAX;
-use crate::model::constraint::Constraint;
-use crate::model::*;
 use crate::template;
+use skep_model::calendar::CronSchedule;
+use skep_model::constraint::Constraint;
+use skep_model::labels::{self, Scope};
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -132,7 +132,7 @@ fn label_modes(spec: &ServiceSpec) -> Result<(), ApiError> {
     if schedule.is_some() && !spec.mode.is_job() {
         return invalid("skep.schedule is for jobs: make the mode replicated-job or global-job");
     }
-    let policy = crate::calendar::UpdatePolicy::from_labels(&spec.labels);
+    let policy = skep_model::calendar::UpdatePolicy::from_labels(&spec.labels);
     if policy.map_err(ApiError::invalid)?.is_some() && !spec.labels.contains_key(STACK_LABEL) {
         return invalid("skep.update is for the services of a stack: deploy this one from a file");
     }

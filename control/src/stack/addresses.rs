@@ -3,7 +3,7 @@
 use super::transaction::Transaction;
 use super::*;
 use crate::ipam::allocator::requested_ips;
-use crate::ipam::subnet::Subnet;
+use skep_model::subnet::Subnet;
 use std::net::IpAddr;
 
 /// Keeps the virtual IPs that this transaction allocates off the fixed addresses of `specs`.

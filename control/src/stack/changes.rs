@@ -5,8 +5,8 @@
 
 use super::difference::{Detail, Difference, Edit, List, phrases};
 use super::*;
-use crate::compose::IMAGE_LABEL;
 use crate::state::spec_diff::{has_same_tasks, normalized_task};
+use skep_model::labels::IMAGE_LABEL;
 
 /// Lists the `named` services of the stack, and those that the deploy removes.
 pub(super) fn list(

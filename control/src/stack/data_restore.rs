@@ -3,11 +3,11 @@
 //! Invariant: services stop in the log entry that stores the restore, and start in the one that ends it.
 
 use super::*;
-use crate::model::data_restore::{
-    DataRestore, Handover, RestoreOrder, RestorePlan, RestoreStage, SavedSettings,
-};
 use crate::request::{RequestReply, restored_settings};
 use crate::state::uses_saved;
+use skep_model::data_restore::{
+    DataRestore, Handover, RestoreOrder, RestorePlan, RestoreStage, SavedSettings,
+};
 
 pub(crate) fn evaluate(
     context: &mut Context<'_>,
@@ -40,7 +40,7 @@ pub(crate) fn evaluate(
         }
         (RestoreOrder::Advance { .. } | RestoreOrder::Forget(_), _) => {}
     }
-    let reply = RequestReply::Done.into();
+    let reply = RequestReply::Done;
     Ok(Accepted { changes, reply })
 }
 

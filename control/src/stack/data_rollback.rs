@@ -1,7 +1,7 @@
 //! The services' part in a rollback with data. The planner does the volumes' part first.
 
 use super::*;
-use crate::model::replication::{PointOrder, PointPolicy, RestoreOutcome};
+use skep_model::replication::{PointOrder, PointPolicy, RestoreOutcome};
 
 /// Returns the changes that roll back a stack whose volumes have got their files.
 pub(super) fn commit_due(context: &mut Context<'_>, evidence: Evidence<'_>) -> Vec<Change> {

@@ -111,7 +111,8 @@ pub(super) fn removed_while_stopped(
 }
 
 fn warn_of_updates_at_site(transaction: &mut Transaction<'_, '_>, specs: &[ServiceSpec]) {
-    let wants_updates = |spec: &ServiceSpec| spec.labels.contains_key(crate::labels::UPDATE_LABEL);
+    let wants_updates =
+        |spec: &ServiceSpec| spec.labels.contains_key(skep_model::labels::UPDATE_LABEL);
     if specs.iter().any(wants_updates) && transaction.state().record_version::<site::Site>("") > 0 {
         transaction.report.warnings.push(
             "x-skep-update has no effect at a site, which takes only what its channel releases"

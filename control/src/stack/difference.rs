@@ -1,6 +1,6 @@
 //! One difference between two specs of a service: who may read it, and its phrase.
 
-use crate::model::ServiceSpec;
+use skep_model::ServiceSpec;
 use std::fmt;
 
 /// The hexadecimal digits of a digest that are shown.

@@ -64,12 +64,12 @@ pub(crate) use supervisor::Supervisor;
 pub(crate) use update::update_with_point;
 pub(crate) use update_data::{Safeguard, Unprotected, UpdateScope, follows_tag};
 
-use crate::error::ApiError;
-use crate::model::stack::*;
-use crate::model::*;
 use crate::plan::KeptServices;
 use crate::request::{Accepted, Context, Request, RequestReply};
 use crate::state::{Change, State};
+use skep_model::error::ApiError;
+use skep_model::stack::*;
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 use transaction::Transaction;
 

@@ -1,8 +1,8 @@
 //! Finds the lasting containers whose slots have moved to another node without them.
 
 use super::progress::Evidence;
-use crate::model::stack::MovedContainer;
-use crate::model::*;
+use skep_model::stack::MovedContainer;
+use skep_model::*;
 
 impl Evidence<'_> {
     /// Returns the service's slots whose current task is their first on its node. Only tasks count

@@ -3,19 +3,19 @@
 
 use super::transaction::Transaction;
 use super::whole_project::{self, whole_project_volume};
-use crate::error::ApiError;
-use crate::format::shell_word;
-use crate::model::replication::{ReplicatedVolume, keeps_volumes, replicate_options};
-use crate::model::stack::DeployOptions;
-use crate::model::{
-    LEAVE_DATA_LABEL, Mount, STACK_LABEL, Service, ServiceSpec, holds_data, is_one_off,
-    kept_volume_name,
-};
 use crate::request::mount_sources::mounts;
 use crate::state::State;
 use crate::state::revise::leaves_data;
 use crate::volumes::VolumeRecord;
 use crate::volumes::data::{ServiceData, all_kept_volumes, holder, repository};
+use skep_model::error::ApiError;
+use skep_model::replication::{ReplicatedVolume, keeps_volumes, replicate_options};
+use skep_model::stack::DeployOptions;
+use skep_model::{
+    LEAVE_DATA_LABEL, Mount, STACK_LABEL, Service, ServiceSpec, holds_data, is_one_off,
+    kept_volume_name,
+};
+use skep_units::shell_word;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::path::Path;

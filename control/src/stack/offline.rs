@@ -44,7 +44,7 @@ pub fn escape_templates(spec: &mut ServiceSpec) -> Vec<String> {
                 "service {}: the value of {name} is not a valid template, so it is passed on as text",
                 spec.name
             ));
-            *variable = format!("{name}={}", template::quote(value));
+            *variable = format!("{name}={}", skep_templates::golang::quote(value));
         }
     }
     warnings

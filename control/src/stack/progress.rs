@@ -4,15 +4,15 @@
 //! new leader decides nothing from missing reports.
 
 use super::*;
-use crate::calendar::is_scheduled;
 use crate::liveness::Liveness;
-use crate::model::constraint::{Constraint, Eligibility};
-use crate::model::replication::{Adoption, PointOrder};
 use crate::plan::{StepJudge, Steps, WantedSlot, wanted_slots};
 use crate::state::spec_diff::is_same_task;
 use crate::view::View;
 use crate::volumes;
 use ServicePhase::*;
+use skep_model::calendar::is_scheduled;
+use skep_model::constraint::{Constraint, Eligibility};
+use skep_model::replication::{Adoption, PointOrder};
 use std::path::Path;
 
 /// Why a deploy that only adds hooks runs none.

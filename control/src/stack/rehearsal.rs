@@ -3,8 +3,8 @@
 
 use super::*;
 use crate::liveness::Liveness;
-use crate::random::Random;
 use crate::request::{LeaderTime, SwarmInit, new_cluster};
+use skep_model::random::Random;
 
 /// A new swarm of one node. Its memory is not known, and sets no limit.
 pub struct Rehearsal {

@@ -3,8 +3,8 @@
 //! Invariant: a source that no admin attends never deploys a lower number than the stack's last.
 
 use super::transaction::Transaction;
-use crate::error::ApiError;
-use crate::model::stack::{DeployOptions, LatestRelease};
+use skep_model::error::ApiError;
+use skep_model::stack::{DeployOptions, LatestRelease};
 
 /// Refuses an older release from an unattended source, and records the number of any other.
 pub(super) fn admit(
@@ -37,7 +37,7 @@ pub(super) fn admit(
 #[cfg(test)]
 mod compat {
     use super::*;
-    use crate::model::stack::ReleaseNumber;
+    use skep_model::stack::ReleaseNumber;
 
     #[test]
     fn the_record_keeps_its_encoding() {

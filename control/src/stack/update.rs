@@ -8,10 +8,10 @@
 
 use super::update_data::{Safeguard, UpdateScope};
 use super::*;
-use crate::model::data_restore::{DataRestore, RestoreStep};
-use crate::model::project_files::ProjectFiles;
-use crate::model::replication::ReleaseLog;
-use crate::model::updates::*;
+use skep_model::data_restore::{DataRestore, RestoreStep};
+use skep_model::project_files::ProjectFiles;
+use skep_model::replication::ReleaseLog;
+use skep_model::updates::*;
 
 /// The digests of one image that a project remembers as tried.
 const TRIED_MAX: usize = 8;

@@ -1,11 +1,11 @@
 //! Finds the services that an update concerns, and how their data can be taken back.
 
 use super::*;
-use crate::model::nightly::NightlyBackup;
-use crate::model::replication::PointPolicy;
-use crate::model::updates::{ProjectUpdates, name_and_digest};
 use crate::state::dependencies::DependencyGraph;
 use crate::volumes;
+use skep_model::nightly::NightlyBackup;
+use skep_model::replication::PointPolicy;
+use skep_model::updates::{ProjectUpdates, name_and_digest};
 use std::path::Path;
 
 /// The services of one project that an update of some images concerns, by their names.
@@ -195,7 +195,7 @@ fn check_image_volumes(state: &State, service: &Service) -> Result<(), Unprotect
 
 /// Returns false if the service's own file names a digest.
 pub(crate) fn follows_tag(spec: &ServiceSpec) -> bool {
-    let written = spec.labels.get(crate::compose::IMAGE_LABEL);
+    let written = spec.labels.get(skep_model::labels::IMAGE_LABEL);
     written.is_none_or(|image| !image.contains('@'))
 }
 

@@ -10,10 +10,10 @@
 //!   halfway, and start the earlier release on that data.
 
 use super::progress::{Evidence, Rollbacks, Survey};
-use crate::model::stack::{
+use skep_model::stack::{
     RevisionStatus, ServicePhase, ServiceProgress, StackContent, StackRollout,
 };
-use crate::model::{Millis, TaskId};
+use skep_model::{Millis, TaskId};
 
 /// How long a rollout with a crash loop may go without progress, in ms.
 const CRASH_WAIT_MS: u64 = 15_000;

@@ -3,9 +3,9 @@
 //! With such a mount all paths are in one volume, and without it each name at the top has its own.
 
 use super::moved_data::data_path;
-use crate::format::shell_word;
-use crate::model::{PROJECT_DRIVER, STACK_LABEL, ServiceSpec};
 use crate::request::mount_sources::mounts;
+use skep_model::{PROJECT_DRIVER, STACK_LABEL, ServiceSpec};
+use skep_units::shell_word;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the name of the volume for the project's own directory. Those for its parts begin with it.

@@ -1,8 +1,8 @@
 //! Takes the applications out of a backup's state, for a restore into a swarm that runs.
 
 use super::*;
-use crate::model::backup::SavedVolume;
-use crate::model::constraint::Eligibility;
+use skep_model::backup::SavedVolume;
+use skep_model::constraint::Eligibility;
 
 /// A stack, or all services outside any stack, with the objects that they need.
 #[derive(Clone, Debug, Default)]

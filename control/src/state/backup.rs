@@ -4,7 +4,7 @@
 //! states its own format version. The client encrypts these bytes and adds the file's header.
 
 use super::*;
-use crate::error::ApiError;
+use skep_model::error::ApiError;
 
 /// Maximum size of an encoded backup: twice the largest snapshot that managers can exchange.
 pub const BACKUP_BYTES_MAX: usize = 128 << 20;
@@ -128,7 +128,7 @@ mod tests {
     #[test]
     fn no_backup_has_the_keys_of_a_site() {
         let mut state = state();
-        let keys = crate::model::site::KeyPair {
+        let keys = skep_model::site::KeyPair {
             private: "private".to_owned(),
             public: "public".to_owned(),
         };

@@ -1,7 +1,7 @@
 //! Resolves the services for which a service's first start waits.
 
 use super::*;
-use crate::model::{Dependency, STACK_LABEL, ServiceSpec, namespace_owners};
+use skep_model::{Dependency, STACK_LABEL, ServiceSpec, namespace_owners};
 
 /// Returns true if the service waits for itself, through others that have not started either.
 pub(crate) fn waits_for_itself(state: &State, service: &Service) -> bool {
@@ -57,7 +57,7 @@ impl DependencyGraph {
             let name = full_name(state, spec, &dependency.service);
             let other = state.service_named(&name);
             let other_stack = other.and_then(|other| other.spec.labels.get(STACK_LABEL));
-            if dependency.condition == crate::model::Condition::Completed
+            if dependency.condition == skep_model::Condition::Completed
                 && stack.is_some()
                 && stack == other_stack
             {

@@ -2,9 +2,9 @@
 //!
 //! Invariant: every task that may write to a volume that fails over by itself is fenced.
 
-use crate::model::replication::{Options, ReplicatedVolume, replicate_options, written_failover};
-use crate::model::*;
 use crate::state::{Change, State};
+use skep_model::replication::{Options, ReplicatedVolume, replicate_options, written_failover};
+use skep_model::*;
 use std::collections::BTreeSet;
 
 /// With fewer managers, the failure of one ends the quorum that a failover needs.

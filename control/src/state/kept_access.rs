@@ -8,9 +8,9 @@
 
 use super::socket_users::{looks_at_other_nodes, needs_manager};
 use super::{Change, State};
-use crate::model::replication::ReplicatedVolume;
-use crate::model::*;
 use serde::{Deserialize, Serialize};
+use skep_model::replication::ReplicatedVolume;
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What the workers keep, under the empty ID.

@@ -3,9 +3,9 @@
 //! gone from the state.
 
 use super::{Change, State};
-use crate::model::stack::BundlePassphrase;
-use crate::model::{Node, NodeRole};
 use serde::{Deserialize, Serialize};
+use skep_model::stack::BundlePassphrase;
+use skep_model::{Node, NodeRole};
 
 /// How much of the end of a CA's PEM text identifies it, in bytes. That is where its signature is.
 const CA_MARK_BYTES: usize = 80;

@@ -2,7 +2,7 @@
 //! unique id prefix.
 
 use super::*;
-use crate::error::ApiError;
+use skep_model::error::ApiError;
 
 impl State {
     /// Finds a service by id, name or id prefix.

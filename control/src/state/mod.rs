@@ -37,9 +37,9 @@ pub use version::VERSION;
 pub(crate) use version::required_version;
 
 use crate::codec::{Cursors, FIRST_VERSION, split_marker};
-use crate::model::*;
 use allocated::UsedAddresses;
 use network_index::NetworkIndex;
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use totals::Totals;

@@ -1,8 +1,8 @@
 //! Indexes the subnets and VNIs in use, so that a new network does not parse all the others.
 
 use super::State;
-use crate::model::{Network, NetworkId};
 use ipnet::IpNet;
+use skep_model::{Network, NetworkId};
 use std::collections::BTreeSet;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

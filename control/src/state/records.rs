@@ -9,9 +9,9 @@
 //! - Each kind has its own quota, and none uses the users' space for secrets and configs.
 
 use super::*;
-use crate::error::ApiError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use skep_model::error::ApiError;
 
 /// A kind of record, and which subsystems its changes reach.
 #[derive(Debug, PartialEq, Eq)]
@@ -289,19 +289,19 @@ impl Record for access_key::CaLineage {
     const KIND: &'static RecordKind = &CA_LINEAGE;
 }
 
-impl Record for crate::model::backup::LastBackup {
+impl Record for skep_model::backup::LastBackup {
     const KIND: &'static RecordKind = &LAST_BACKUP;
 }
 
-impl Record for crate::model::backup::BackupLog {
+impl Record for skep_model::backup::BackupLog {
     const KIND: &'static RecordKind = &BACKUP_LOG;
 }
 
-impl Record for crate::model::backup::BackedUpData {
+impl Record for skep_model::backup::BackedUpData {
     const KIND: &'static RecordKind = &BACKED_UP_DATA;
 }
 
-impl Record for crate::model::nightly::NightlyBackup {
+impl Record for skep_model::nightly::NightlyBackup {
     const KIND: &'static RecordKind = &NIGHTLY_BACKUP;
 }
 
@@ -635,22 +635,22 @@ pub(crate) mod tests {
 mod compat {
     #[test]
     fn reads_format_1() {
-        skep_compat::json::<crate::model::access_key::AccessKey>("access-key");
-        skep_compat::json::<crate::model::access_key::CaLineage>("ca-lineage");
-        skep_compat::json::<crate::model::alerts::AlertSettings>("alert-settings");
-        skep_compat::json::<crate::model::alerts::Ledger>("alert-ledger");
-        skep_compat::json::<crate::model::health::AutomaticRollback>("automatic-rollback");
-        skep_compat::json::<crate::model::backup::LastBackup>("last-backup");
-        skep_compat::json::<crate::model::nightly::NightlyBackup>("nightly-backup");
+        skep_compat::json::<skep_model::access_key::AccessKey>("access-key");
+        skep_compat::json::<skep_model::access_key::CaLineage>("ca-lineage");
+        skep_compat::json::<skep_model::alerts::AlertSettings>("alert-settings");
+        skep_compat::json::<skep_model::alerts::Ledger>("alert-ledger");
+        skep_compat::json::<skep_model::health::AutomaticRollback>("automatic-rollback");
+        skep_compat::json::<skep_model::backup::LastBackup>("last-backup");
+        skep_compat::json::<skep_model::nightly::NightlyBackup>("nightly-backup");
         skep_compat::json::<crate::state::key_holders::KeyHolder>("key-holder");
         skep_compat::json::<crate::state::kept_access::KeptAccess>("kept-access");
         skep_compat::json::<crate::state::kept_access::KeptImages>("kept-images");
-        skep_compat::json::<crate::model::os::OsUpdate>("os-update");
-        skep_compat::json::<crate::model::HostPath>("host-path");
-        skep_compat::json::<crate::model::replication::ReplicatedVolume>("replicated-volume");
-        skep_compat::json::<crate::model::replication::ReleaseLog>("volume-releases");
+        skep_compat::json::<skep_model::os::OsUpdate>("os-update");
+        skep_compat::json::<skep_model::HostPath>("host-path");
+        skep_compat::json::<skep_model::replication::ReplicatedVolume>("replicated-volume");
+        skep_compat::json::<skep_model::replication::ReleaseLog>("volume-releases");
         skep_compat::json::<super::stack::LatestRelease>("stack-release");
-        skep_compat::json::<crate::model::project_files::ProjectFiles>("project-files");
-        skep_compat::json::<crate::model::os::OsOrder>("os-order");
+        skep_compat::json::<skep_model::project_files::ProjectFiles>("project-files");
+        skep_compat::json::<skep_model::os::OsOrder>("os-order");
     }
 }

@@ -5,7 +5,7 @@
 
 use super::State;
 use super::kept_access::KeptAccess;
-use crate::model::*;
+use skep_model::*;
 use std::collections::BTreeSet;
 use std::path::Path;
 

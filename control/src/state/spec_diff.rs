@@ -1,8 +1,8 @@
 //! Decides whether a change to a service needs new tasks.
 
 use super::*;
-use crate::model::revision_diff::compare;
-pub(crate) use crate::model::revision_diff::{Difference, is_same_task, normalized_task};
+use skep_model::revision_diff::compare;
+pub(crate) use skep_model::revision_diff::{Difference, is_same_task, normalized_task};
 
 /// Determines which tasks already match their service's spec, so that an update skips them.
 /// Comparisons are cached, so use each instance with one state only.

@@ -2,8 +2,8 @@
 
 use super::records::{BUNDLE_PASSPHRASE, Record, RecordKind, STACK, STACK_CONTENT};
 use super::*;
-use crate::model::stack::{BundlePassphrase, RevisionStatus, StackContent, StackHistory};
-use crate::model::updates::{ProjectUpdates, Protection, Update, UpdateStage};
+use skep_model::stack::{BundlePassphrase, StackContent, StackHistory};
+use skep_model::updates::{ProjectUpdates, Protection, Update, UpdateStage};
 
 impl Record for StackHistory {
     const KIND: &'static RecordKind = &STACK;
@@ -15,27 +15,6 @@ impl Record for StackContent {
 
 impl Record for BundlePassphrase {
     const KIND: &'static RecordKind = &BUNDLE_PASSPHRASE;
-}
-
-impl StackContent {
-    /// Returns the ID of the record that holds a revision's content.
-    pub(crate) fn id(stack: &str, revision: u64) -> String {
-        format!("{stack}.{revision}")
-    }
-}
-
-impl StackHistory {
-    /// Returns the revision that the current one replaced, unless that has failed.
-    pub(crate) fn previous(&self) -> Option<u64> {
-        let previous = self.revision(self.current()?.previous?)?;
-        (previous.status != RevisionStatus::Failed).then_some(previous.number)
-    }
-
-    /// Returns the last good revision or, if none has proved itself yet, the one before the current.
-    pub(crate) fn automatic_target(&self) -> Option<u64> {
-        let target = self.last_good.or(self.previous());
-        target.filter(|number| *number != self.rollout.revision)
-    }
 }
 
 impl State {
@@ -62,7 +41,7 @@ impl State {
     /// Returns the services that the stack's revisions record: all but its one-offs.
     pub(crate) fn revision_services(&self, stack: &str) -> impl Iterator<Item = &Service> {
         let services = self.stack_services(stack);
-        services.filter(|service| !crate::model::is_one_off(&service.spec.labels))
+        services.filter(|service| !skep_model::is_one_off(&service.spec.labels))
     }
 
     /// Returns a service's spec without what changes between two deploys of one file.

@@ -2,7 +2,7 @@
 
 use super::Change;
 use crate::codec::FIRST_VERSION;
-use crate::model::{Service, TaskSpec};
+use skep_model::{Service, TaskSpec};
 
 /// The newest format version that this build reads and writes. A new kind of record needs no new
 /// version; a new field in a postcard type does. The feature `next` imitates the version after it.
@@ -36,8 +36,8 @@ pub(super) fn for_task(task: &TaskSpec) -> u16 {
 mod tests {
     use super::*;
     use crate::codec::split_marker;
-    use crate::model::{AppArmorOpts, Privileges, ServiceSpec, WallTime};
     use crate::state::State;
+    use skep_model::{AppArmorOpts, Privileges, ServiceSpec, WallTime};
 
     #[test]
     fn only_services_with_newer_fields_need_a_newer_version() {

@@ -4,13 +4,13 @@
 //! those is recorded as done, so a new leader takes them again.
 
 use super::standing::{Standing, Wait, Wanted, wanted};
-use crate::calendar::UpdatePolicy;
-use crate::model::nightly::NightlyBackup;
-use crate::model::updates::*;
-use crate::model::*;
 use crate::stack::{Safeguard, UpdateScope};
 use crate::state::State;
 use crate::view::View;
+use skep_model::calendar::UpdatePolicy;
+use skep_model::nightly::NightlyBackup;
+use skep_model::updates::*;
+use skep_model::*;
 use std::collections::BTreeSet;
 
 /// The pause after a failed step, in ms. It doubles.

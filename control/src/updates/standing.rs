@@ -1,14 +1,13 @@
 //! Finds the images that projects want updated, and how each stands.
 
-use crate::calendar::UpdatePolicy;
-use crate::format::units;
-use crate::labels::UPDATE_LABEL;
-use crate::model::site::Site;
-use crate::model::updates::*;
-use crate::model::*;
 use crate::stack::{Evidence, Unprotected, UpdateScope, follows_tag};
 use crate::state::State;
 use crate::view::View;
+use skep_model::calendar::UpdatePolicy;
+use skep_model::labels::UPDATE_LABEL;
+use skep_model::site::Site;
+use skep_model::updates::*;
+use skep_model::*;
 use std::collections::BTreeSet;
 
 /// An image that a project wants updated.
@@ -136,23 +135,12 @@ impl Wait {
             Self::Protection(unprotected) => unprotected.reason.clone(),
             Self::Window(seconds) => {
                 let minutes = i64::try_from(seconds.div_ceil(60)).unwrap_or(0);
-                let left = units::duration(minutes.saturating_mul(60 * SECOND));
+                let left = skep_units::duration(minutes.saturating_mul(60 * SECOND));
                 format!("its window opens in {}", left.trim_end_matches("0s"))
             }
             Self::Clock => "it has a window, and the leader's clock is not set".to_owned(),
             Self::Other(reason) => reason.clone(),
         }
-    }
-}
-
-impl StepFailure {
-    pub(crate) fn describe(&self) -> String {
-        let verb = match self.stage {
-            Preparation::Check => "its registry could not be asked",
-            Preparation::Fetch => "the newer image could not be fetched",
-            Preparation::Deploy => "the update could not begin",
-        };
-        format!("{verb}: {}", self.message)
     }
 }
 

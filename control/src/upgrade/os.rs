@@ -5,9 +5,9 @@
 //! before it.
 
 use super::{Answer, Phase, Rollout};
-use crate::model::os::{OsOrder, OsRelease, OsUpdate};
-use crate::model::*;
 use crate::view::View;
+use skep_model::os::{OsOrder, OsRelease, OsUpdate};
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How long the leader distrusts what it knows of a board that has rebooted, in ms. Until the board

@@ -8,9 +8,9 @@
 //! Invariants: a node restarts only while the stored upgrade lists it as `Trying`. A manager
 //! restarts only while all other managers are healthy. No trial begins after a failure is known.
 
-use crate::model::UpgradeProgress as Progress;
-use crate::model::*;
 use crate::view::{Reachability, View};
+use skep_model::UpgradeProgress as Progress;
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A batch is one in this many of the nodes, within the two bounds below.

@@ -1,9 +1,9 @@
 //! Runs the rollout against simulated nodes, in fixed cases and in generated interleavings.
 
 use super::*;
-use crate::model::UpgradeProgress as Progress;
-use crate::model::*;
-use crate::random::Random;
+use skep_model::UpgradeProgress as Progress;
+use skep_model::random::Random;
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Time between two of the leader's rounds, in ms.

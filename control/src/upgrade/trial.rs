@@ -7,7 +7,7 @@
 //! Invariant: a site's manager keeps no binary that cannot take the site's orders, because nobody
 //! could send it another.
 
-use crate::model::{Millis, UpgradeSpec};
+use skep_model::{Millis, UpgradeSpec};
 
 /// The least time between two beats, in ms. Binaries of all versions rely on it.
 pub const BEAT_INTERVAL_MS: u64 = 1000;

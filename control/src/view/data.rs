@@ -1,14 +1,14 @@
 //! Lists the places at which services have their data, for backups and for `doctor`.
 
 use super::*;
-use crate::model::backup::{
-    BackedUpData, BoundPath, DataPlace, LastBackup, SavedData, SavedVolume, name_of_path,
-};
-use crate::model::identity::compare;
-use crate::model::identity::{Comparison, DataIdentity};
-use crate::model::replication::{ReleaseAttempt, ReleaseLog};
 use crate::volumes::data::{ServiceData, all_kept_volumes, has_data};
 use crate::volumes::known::KnownData;
+use skep_model::backup::{
+    BackedUpData, BoundPath, DataPlace, LastBackup, SavedData, SavedVolume, name_of_path,
+};
+use skep_model::identity::compare;
+use skep_model::identity::{Comparison, DataIdentity};
+use skep_model::replication::{ReleaseAttempt, ReleaseLog};
 
 impl State {
     /// Returns whether a project has a service.

@@ -1,9 +1,9 @@
 //! Produces the events of `/events`. Most come from comparing a change with the cluster state
 //! before it. Node liveness and leadership are not in that state and are tracked separately.
 
-use crate::model::dirty_nodes::DirtyNodes;
-use crate::model::*;
 use crate::state::{Change, State};
+use skep_model::dirty_nodes::DirtyNodes;
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Time that a manager needs to discover every node after it starts or has been without a leader

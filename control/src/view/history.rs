@@ -3,28 +3,13 @@
 //! Invariant: no event quotes the environment values or the arguments of a spec.
 
 use super::events::event_for_change;
-use crate::model::access_key::AccessKey;
-use crate::model::stack::{RevisionStatus, StackHistory};
-use crate::model::*;
 use crate::state::records::{Record, STACK};
 use crate::state::{Change, State};
-use serde::{Deserialize, Serialize};
+use skep_model::access_key::AccessKey;
+use skep_model::stack::{RevisionStatus, StackHistory};
+use skep_model::*;
 
 const AUTOMATIC_ROLLBACK: &str = "automatic rollback";
-
-/// Which nodes record an event. A timeline shows their copies once.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Witness {
-    /// Every manager, from the Raft log and with the leader's time.
-    Log,
-    /// Every manager, when it notices.
-    Managers,
-    /// One node.
-    #[default]
-    #[serde(other)]
-    Node,
-}
 
 /// An event that is worth keeping across restarts.
 #[derive(Clone, Debug, PartialEq)]

@@ -12,22 +12,22 @@ mod tasks;
 pub(crate) use key_holders::RemovedHolder;
 pub use slots::PlacedSlot;
 
-pub use history::{HistoryEvent, Witness};
+pub use history::HistoryEvent;
 pub use storage::VolumeLocation;
 
 use crate::catalog::feed::Feed;
 use crate::catalog::listing::{Listing, Scope};
 use crate::discovery::Routes;
-use crate::error::{ApiError, upgrade_message};
-pub use crate::error::{LOCKED, NOT_A_MANAGER};
 use crate::floating;
 use crate::gossip::{Gossip, NatMapping, Record};
 use crate::liveness::Liveness;
-use crate::model::constraint::{Constraint, Eligibility};
-use crate::model::*;
 use crate::request::{self, JoinAllowance, LeaderTime};
 use crate::state::{LogPosition, State};
 use crate::wire::{ClusterInfo, Contact, NodeRecords};
+use skep_model::constraint::{Constraint, Eligibility};
+use skep_model::error::{ApiError, upgrade_message};
+pub use skep_model::error::{LOCKED, NOT_A_MANAGER};
+use skep_model::*;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -193,7 +193,7 @@ impl<'a> View<'a> {
     pub fn join_allowance(&self, role: NodeRole) -> Result<JoinAllowance, ApiError> {
         let cluster = self.managed()?;
         let time = self.leader_time.filter(|_| self.is_leader);
-        let time = time.ok_or_else(|| ApiError::unavailable(crate::error::NOT_THE_LEADER))?;
+        let time = time.ok_or_else(|| ApiError::unavailable(skep_model::error::NOT_THE_LEADER))?;
         request::join_allowance(self.state, cluster, role, time)
     }
     /// Returns a secret, config or registry login, but only if a live task on `node` uses it.

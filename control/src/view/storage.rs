@@ -1,10 +1,10 @@
 //! Shows which nodes hold which volumes, and which cannot write to their disks.
 
 use super::*;
-use crate::model::replication::{CopyReport, Fault, ReplicatedVolume};
 use crate::state::Change;
 use crate::state::records::{HOST_PATH, REPLICATED_VOLUME, Record as _, VOLUME};
 use crate::volumes::{self, VolumeRecord};
+use skep_model::replication::{CopyReport, Fault, ReplicatedVolume};
 
 /// One node's copy of a local volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -165,7 +165,7 @@ impl View<'_> {
         &self,
         reporter: &NodeId,
         name: &str,
-        damage: &[crate::model::replication::Damage],
+        damage: &[skep_model::replication::Damage],
     ) -> Vec<volumes::damage::DamageFinding> {
         volumes::damage::findings(self.state, reporter, name, damage)
     }

@@ -1,8 +1,8 @@
 //! Says which disk has damaged which files, and what to do. `volume ps` and the conditions show it.
 
-use crate::model::replication::Damage;
-use crate::model::*;
 use crate::state::State;
+use skep_model::replication::Damage;
+use skep_model::*;
 use std::collections::BTreeSet;
 
 /// The most files that one finding names.

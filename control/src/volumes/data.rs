@@ -6,11 +6,11 @@
 //! A service that is restored as a stopped one gets its first record without a task.
 
 use super::{VolumeRecord, kept_volumes};
-use crate::model::*;
 use crate::state::State;
 use crate::state::records::{Record, RecordKind, SERVICE_DATA};
 use crate::state::revise::leaves_data;
 use serde::{Deserialize, Serialize};
+use skep_model::*;
 use std::collections::BTreeSet;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -232,7 +232,7 @@ pub(crate) fn removal_command(state: &State, service: &str, volume: &str) -> Opt
         // The record of a replicated volume outlasts all of its nodes.
         return is_replicated.then(|| format!("skep volume rm {volume}"));
     };
-    let host = crate::format::shell_word(node.display_name());
+    let host = skep_units::shell_word(node.display_name());
     // A replicated volume is removed from all nodes at once.
     let scope = if is_replicated {
         String::new()

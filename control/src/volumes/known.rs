@@ -4,12 +4,12 @@
 //! Invariant: the recorded identity changes only to one that descends from it, to one that an agent
 //! has put there on request, or when the owner accepts another.
 
-use crate::model::data_report::{RECORDED_MARKS_MAX, SeenData, data_title};
-use crate::model::identity::{Comparison, DataIdentity, compare};
-use crate::model::*;
 use crate::state::State;
 use crate::state::records::{KNOWN_DATA, Record, RecordKind};
 use serde::{Deserialize, Serialize};
+use skep_model::data_report::{RECORDED_MARKS_MAX, SeenData, data_title};
+use skep_model::identity::{Comparison, DataIdentity, compare};
+use skep_model::*;
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,13 +11,13 @@ mod record;
 pub(crate) mod stacks;
 pub(crate) mod unprotected;
 
-pub(crate) use crate::model::{binds_data, has_local, is_single, local_mounts, may_have_volumes};
 pub(crate) use record::{Separation, User, VolumeRecord};
+pub(crate) use skep_model::{binds_data, has_local, is_single, local_mounts, may_have_volumes};
 
-use crate::model::replication::{Options, ReplicatedVolume, keeps_volumes};
-use crate::model::*;
 use crate::state::State;
 use crate::template::TaskContext;
+use skep_model::replication::{Options, ReplicatedVolume, keeps_volumes};
+use skep_model::*;
 
 /// A named local volume of one task.
 #[derive(Debug, PartialEq, Eq)]
@@ -183,7 +183,7 @@ pub(crate) fn is_sticky(state: &State, service: &Service) -> bool {
             && !spec.mode.is_global()
             && state
                 .cluster()
-                .is_some_and(|cluster| crate::model::is_sticky(&cluster.spec.labels))
+                .is_some_and(|cluster| skep_model::is_sticky(&cluster.spec.labels))
     })
 }
 

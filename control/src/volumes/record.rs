@@ -3,9 +3,9 @@
 //! Invariant: a user belongs to at most one copy, and each change of its copy leaves a
 //! [`Separation`].
 
-use crate::model::*;
 use crate::state::records::{Record, RecordKind, VOLUME};
 use serde::{Deserialize, Serialize};
+use skep_model::*;
 use std::collections::BTreeSet;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -1,9 +1,9 @@
 //! Finds the volumes of each stack, also of one that has been removed.
 
 use super::data::{ServiceData, all_kept_volumes};
-use crate::model::replication::ReplicatedVolume;
-use crate::model::*;
 use crate::state::State;
+use skep_model::replication::ReplicatedVolume;
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the names of the volumes that a stack's services mount, or have mounted last.

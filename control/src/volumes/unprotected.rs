@@ -1,9 +1,9 @@
 //! Names the data that a service wants replicated, and that skep cannot protect.
 
 use super::{VolumeRecord, binds_data, local_mounts};
-use crate::model::replication::{obstacle, replicate_options};
-use crate::model::*;
 use crate::state::State;
+use skep_model::replication::{obstacle, replicate_options};
+use skep_model::*;
 
 /// Returns why the local volume `name` cannot have one primary.
 pub(crate) fn reason(state: &State, name: &str) -> Option<String> {

@@ -12,9 +12,9 @@
 //! with. This does not prove that a whole file is the newest one; `consensus` handles
 //! restored disks.
 
-use crate::random::Random;
 use chacha20poly1305::aead::{Aead, KeyInit, Payload};
 use chacha20poly1305::{ChaCha20Poly1305, Nonce};
+use skep_model::random::Random;
 use std::fmt;
 
 /// Key length in bytes.

@@ -13,6 +13,7 @@
 //! can tear only the last frame. Any other invalid data is corruption, which is reported and
 //! never skipped.
 
+pub use skep_model::OldLogPolicy;
 use std::fmt;
 
 /// The file grows by this many zero bytes at a time, so that a write changes no metadata. A commit
@@ -62,18 +63,6 @@ pub enum Write {
         bytes: Vec<u8>,
         older: OldLogPolicy,
     },
-}
-
-/// What a replacement does with previous log files, which are kept beside the log for manual
-/// recovery.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OldLogPolicy {
-    /// Leave them unchanged.
-    Stay,
-    /// Keep this many. The file being replaced becomes the newest.
-    Keep(usize),
-    /// Delete them durably before the write is acknowledged, so that they can no longer be read.
-    Go,
 }
 
 /// A log is damaged beyond a torn tail. Continuing with the readable part loses acknowledged

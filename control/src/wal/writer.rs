@@ -6,8 +6,8 @@
 use super::encryption::{LogCipher, LogKey};
 use super::format::{Journal, OldLogPolicy, Write};
 use crate::codec::encode;
-use crate::random::Random;
 use serde::Serialize;
+use skep_model::random::Random;
 
 /// The queued records and write state of one log.
 #[derive(Debug)]

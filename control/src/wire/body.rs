@@ -1,7 +1,7 @@
 //! What each node publishes about itself through gossip.
 
-use crate::model::*;
 use serde::{Deserialize, Serialize};
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 

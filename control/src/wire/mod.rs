@@ -14,10 +14,11 @@ mod body;
 pub mod overlay_frames;
 mod restrictions;
 
-use crate::model::*;
 pub use body::{Body, Condition, Endpoint, IMAGES_MAX, Images, Load};
 pub use restrictions::{Grant, WorkerGrants};
 use serde::{Deserialize, Serialize};
+pub use skep_model::Contact;
+use skep_model::*;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -35,14 +36,6 @@ pub const DATAGRAM_MAX: usize = 1150;
 
 /// Maximum frame size in bytes. A snapshot of 100,000 assignments is about 20 MB.
 pub const FRAME_MAX: usize = 64 << 20;
-
-/// A node and the address to try first. The address is only a hint, because a node is identified by
-/// its key.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Contact {
-    pub node: NodeId,
-    pub addr: SocketAddr,
-}
 
 /// The other end of a connection, as identified by its certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -276,7 +269,7 @@ pub struct ClusterInfo {
     pub attachments: Arc<Vec<Attachment>>,
     /// The UDP port of the tunnels between nodes.
     pub data_path_port: u32,
-    /// As [`Cluster::ca_crosses_pem`](crate::model::Cluster). The recipient presents them with its
+    /// As [`Cluster::ca_crosses_pem`](skep_model::Cluster). The recipient presents them with its
     /// own certificate.
     pub ca_crosses_pem: Vec<String>,
     /// Autoscaled services, for which nodes report task usage.

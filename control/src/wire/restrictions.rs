@@ -1,7 +1,7 @@
 //! What the leader lets each worker claim in gossip, when workers do not have full access.
 
-use crate::model::{NetworkId, NodeId, ServiceId, WorkerAccess};
 use serde::{Deserialize, Serialize};
+use skep_model::{NetworkId, NodeId, ServiceId, WorkerAccess};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 

@@ -23,11 +23,11 @@ mod usage;
 pub use record::NodeRecord;
 pub use standalone_restart::{LocalExit, RestartDecision, decide_restart};
 
-use crate::model::*;
 use fence::Fence;
 pub use run::Moment;
 use run::Run;
 use serde::{Deserialize, Serialize};
+use skep_model::*;
 use standalone_restart::LocalRestarts;
 use std::collections::{BTreeMap, BTreeSet};
 use usage::UsageTracker;

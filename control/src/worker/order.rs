@@ -6,7 +6,7 @@
 //! - A task that has started once does not wait when it restarts.
 
 use super::{Moment, Run, Worker};
-use crate::model::*;
+use skep_model::*;
 
 /// The longest wait for a dependency before a start, in ms. A database recovers in that time.
 const START_WAIT_MS_MAX: u64 = 60_000;

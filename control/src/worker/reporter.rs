@@ -4,8 +4,8 @@
 //! Invariant: unacknowledged content is always resent. A new leader, or one that has lost track,
 //! gets a full report. Nothing is sent while nothing changes.
 
-use crate::model::*;
 use crate::wire::{Report, ReportAck};
+use skep_model::*;
 use std::collections::BTreeSet;
 
 /// Initial retry interval in milliseconds: several round trips on a slow link. Doubles with each

@@ -1,6 +1,6 @@
 //! The restart policy and crash backoff of service tasks, with Docker's defaults.
 
-use crate::model::*;
+use skep_model::*;
 
 /// Docker's default delay between the end of one attempt and the start of the next.
 pub(super) const DELAY_NANOS: i64 = 5 * SECOND;

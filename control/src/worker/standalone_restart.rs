@@ -2,7 +2,7 @@
 //! and `unless-stopped`.
 
 use super::{Observation, Step};
-use crate::model::*;
+use skep_model::*;
 use std::collections::BTreeMap;
 
 /// Docker's initial restart delay. Doubles with each restart.

@@ -1,7 +1,6 @@
 //! Limits how long a task may take to start. Enabled by a service label.
 
-use crate::format::units;
-use crate::model::*;
+use skep_model::*;
 
 /// Error text for a task that did not start in time.
 pub(super) const START_TIMEOUT_ERROR: &str = "not up within its skep.start-timeout";
@@ -20,7 +19,7 @@ impl StartTimer {
     pub(super) fn from_labels(labels: &Labels) -> Self {
         let label = labels.get(START_TIMEOUT_LABEL);
         // Invalid durations were rejected on submission.
-        let nanos = label.and_then(|text| units::parse_duration(text).ok());
+        let nanos = label.and_then(|text| skep_units::parse_duration(text).ok());
         Self {
             limit_ms: nanos.map(|nanos| Millis(0).plus_nanos(nanos).0),
             ..Self::default()

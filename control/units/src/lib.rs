@@ -249,6 +249,16 @@ pub fn natural_key(text: &str) -> Vec<(u64, String)> {
     key
 }
 
+/// Quotes text for a POSIX shell, unless it needs no quotes.
+pub fn shell_word(text: &str) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/.:_-".contains(&byte);
+    if text.bytes().all(is_plain) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', "'\\''"))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -134,23 +134,29 @@ impl<'de> Deserialize<'de> for Digest {
 
 /// An incremental SHA-256 hasher.
 #[derive(Clone)]
-pub(crate) struct Hasher {
+pub struct Hasher {
     context: ring::digest::Context,
 }
 
+impl Default for Hasher {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Hasher {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self {
             context: ring::digest::Context::new(&ring::digest::SHA256),
         }
     }
 
-    pub(crate) fn update(&mut self, bytes: &[u8]) {
+    pub fn update(&mut self, bytes: &[u8]) {
         SHA256_BYTES.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         self.context.update(bytes);
     }
 
-    pub(crate) fn finish(self) -> Digest {
+    pub fn finish(self) -> Digest {
         let mut bytes = [0; 32];
         bytes.copy_from_slice(self.context.finish().as_ref());
         Digest { bytes }

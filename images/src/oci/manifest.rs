@@ -60,7 +60,7 @@ pub struct Descriptor {
 }
 
 impl Descriptor {
-    pub(crate) fn new(media_type: &str, digest: Digest, size: u64) -> Self {
+    pub fn new(media_type: &str, digest: Digest, size: u64) -> Self {
         Self {
             media_type: media_type.into(),
             digest,
@@ -71,7 +71,7 @@ impl Descriptor {
     }
 
     /// Returns false for attestations and for a bundle's stack file and secrets.
-    pub(crate) fn is_image(&self) -> bool {
+    pub fn is_image(&self) -> bool {
         !self.is_attestation() && !self.media_type.starts_with(SKEP_MEDIA_TYPE_PREFIX)
     }
 
@@ -90,7 +90,7 @@ impl Descriptor {
 /// An image manifest, which describes one image for one platform.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Manifest {
+pub struct Manifest {
     #[serde(default)]
     pub(crate) schema_version: u32,
     #[serde(
@@ -99,15 +99,15 @@ pub(crate) struct Manifest {
         skip_serializing_if = "String::is_empty"
     )]
     pub(crate) media_type: String,
-    pub(crate) config: Descriptor,
+    pub config: Descriptor,
     #[serde(default, deserialize_with = "null_as_default")]
-    pub(crate) layers: Vec<Descriptor>,
+    pub layers: Vec<Descriptor>,
 }
 
 /// An image index, which lists manifests or further indexes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Index {
+pub struct Index {
     #[serde(default)]
     pub(crate) schema_version: u32,
     #[serde(
@@ -117,12 +117,12 @@ pub(crate) struct Index {
     )]
     pub(crate) media_type: String,
     #[serde(deserialize_with = "null_as_default")]
-    pub(crate) manifests: Vec<Descriptor>,
+    pub manifests: Vec<Descriptor>,
 }
 
 /// A parsed manifest or index.
 #[derive(Clone, Debug)]
-pub(crate) enum Document {
+pub enum Document {
     Manifest(Manifest),
     Index(Index),
 }
@@ -130,7 +130,7 @@ pub(crate) enum Document {
 impl Document {
     /// Parses a manifest or index. Detects the type from its fields, because the media type may be
     /// missing or wrong.
-    pub(crate) fn parse(bytes: &[u8]) -> Result<Self> {
+    pub fn parse(bytes: &[u8]) -> Result<Self> {
         #[derive(Deserialize)]
         struct DocumentProbe {
             manifests: Option<serde::de::IgnoredAny>,
@@ -196,7 +196,7 @@ impl Manifest {
 }
 
 impl Index {
-    pub(crate) fn parse(bytes: &[u8]) -> Result<Self> {
+    pub fn parse(bytes: &[u8]) -> Result<Self> {
         let index: Self = serde_json::from_slice(bytes)
             .map_err(|e| Error::invalid(format!("not an image index: {e}")))?;
         if index.manifests.len() > INDEX_ENTRIES_MAX {

@@ -1,9 +1,9 @@
 //! OCI names and documents: digests, references, platforms, manifests and configs. No I/O.
 
-pub(crate) mod config;
+pub mod config;
 pub(crate) mod config_changes;
-pub(crate) mod digest;
-pub(crate) mod manifest;
-pub(crate) mod platform;
-pub(crate) mod reference;
+pub mod digest;
+pub mod manifest;
+pub mod platform;
+pub mod reference;
 pub(crate) mod saved;

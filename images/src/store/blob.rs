@@ -211,7 +211,7 @@ impl ReassembledBlob {
             .take()
             .unwrap_or_else(|| match self.stored_chunks() {
                 Some(chunks) => Verifier::Chunks(Box::new(ListChecker::new(chunks))),
-                None => Verifier::Digest(Box::new(Hasher::new())),
+                None => Verifier::Digest(Box::default()),
             });
         match self.verifier.insert(verifier) {
             Verifier::Chunks(checker) => checker.update(bytes),

@@ -32,7 +32,6 @@ use crate::chunked::PartialRegistry;
 use crate::error::{Error, Result};
 use crate::limits::Limits;
 use crate::oci::digest::Digest;
-use crate::registry::Registries;
 use download::Downloads;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -91,8 +90,6 @@ pub(crate) struct StoreInner {
     pub(crate) layers: layers::LayerStore,
     /// Layers being downloaded from other nodes.
     pub(crate) partials: PartialRegistry,
-    /// The registry access settings.
-    pub(crate) registries: OnceLock<Registries>,
     gc_policy: OnceLock<gc::GcPolicy>,
     must_keep_when_full: OnceLock<gc::MustKeep>,
     pub(crate) findings: Mutex<verify::Findings>,
@@ -177,7 +174,6 @@ impl Store {
             partials: PartialRegistry::default(),
             downloads: Downloads::new(data_dir.join("blobs/download")),
             uploads: Downloads::new(data_dir.join("blobs/arriving")),
-            registries: OnceLock::new(),
             gc_policy: OnceLock::new(),
             must_keep_when_full: OnceLock::new(),
             findings: Mutex::new(findings),
@@ -197,12 +193,6 @@ impl Store {
         Ok(store)
     }
 
-    /// Sets the registry access settings. Must be called before the first registry request, and
-    /// only the first call has an effect.
-    pub fn reach(&self, registries: Registries) {
-        let _ = self.inner.registries.set(registries);
-    }
-
     /// Sets whether new layers hard-link every file that another layer also has, or only programs
     /// and files installed by packages. Containers can see the higher link count of such files.
     pub fn share_all_files(&self, all: bool) {
@@ -210,12 +200,6 @@ impl Store {
             .layers
             .dedup_all_files
             .store(all, Ordering::Relaxed);
-    }
-
-    /// Returns the registry access settings.
-    #[must_use]
-    pub fn registries(&self) -> &Registries {
-        self.inner.registries.get_or_init(Registries::default)
     }
 
     /// Protects the image with this ID and its layers until the hold is dropped. Given a target

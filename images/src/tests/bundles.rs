@@ -1,11 +1,12 @@
 //! Tests of creating bundles from archives and loading them into a store, including interrupted and
 //! invalid bundles.
 
-use super::builders::*;
+use super::small_limits;
 use crate::bundle::{
     Archive, Bundle, BundleOptions, PublicKey, Received, SecretKey, Source, create,
 };
 use crate::store::Lease;
+use crate::testing::*;
 use crate::{Descriptor, Digest, Error, InUse, Platform, Store};
 use std::{
     collections::{BTreeMap, BTreeSet},

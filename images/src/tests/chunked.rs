@@ -1,6 +1,6 @@
 //! Tests of transferring images in parts from another store.
 
-use super::builders::{LayoutBuilder, TarBuilder, layout, load, uncompressed_layers};
+use crate::testing::{LayoutBuilder, TarBuilder, layout, load, uncompressed_layers};
 use crate::{
     CHUNK_BYTES_MAX, Digest, Fetch, ImportOptions, Kind, PART_BYTES, Partial, Platform, Reference,
     Store, chunks_bytes_max,
@@ -467,10 +467,10 @@ fn detects_wrong_documents_chunk_lists_and_chunks() {
 #[ignore = "needs root"]
 fn reports_an_image_that_has_no_variant_for_the_host() {
     let peer = node();
-    let mut layout = super::builders::LayoutBuilder::default();
+    let mut layout = crate::testing::LayoutBuilder::default();
     let desc = layout.image(
         "linux/s390x",
-        &super::builders::uncompressed_layers(&[layer(1)]),
+        &crate::testing::uncompressed_layers(&[layer(1)]),
     );
     let mut desc = desc;
     desc["platform"] = json!({"os": "linux", "architecture": "s390x"});
@@ -524,11 +524,11 @@ fn a_node_fetches_only_the_variant_for_its_platform() {
 fn an_image_too_large_for_the_disk_is_rejected_before_download() {
     let local = node();
     let layer = Digest::of(b"far too large");
-    let config = super::builders::image_config(&Platform::host().to_string(), vec![layer]);
+    let config = crate::testing::image_config(&Platform::host().to_string(), vec![layer]);
     let large = json!({"digest": layer.to_string(), "size": 1_u64 << 60});
     let manifest = json!({
         "schemaVersion": 2,
-        "config": super::builders::descriptor_json(&config),
+        "config": crate::testing::descriptor_json(&config),
         "layers": [large],
     });
     let manifest = manifest.to_string().into_bytes();

@@ -4,7 +4,8 @@
 //! copy is reopened and must contain the complete old image, the new image completely or not at
 //! all, and no other files.
 
-use super::builders::*;
+use super::small_limits;
+use crate::testing::*;
 use crate::{Digest, Store};
 use std::{
     collections::BTreeSet,

@@ -1,7 +1,7 @@
 //! Damages each file of a store in turn, and repairs it by a load or from another store.
 
-use super::builders::{LayoutBuilder, TarBuilder, gzip, layout, load};
 use super::chunked::{Node, node, random_bytes, start_fetch, transfer_part};
+use crate::testing::{LayoutBuilder, TarBuilder, gzip, layout, load};
 use crate::{Digest, Platform, Store, Verified};
 use std::collections::BTreeMap;
 use std::fs::{self, File};

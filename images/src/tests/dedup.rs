@@ -1,8 +1,9 @@
 //! Tests that data shared by two versions of an image is stored once.
 
-use super::builders::*;
 use super::chunked::random_bytes;
 use super::mounts::on_file_system;
+use super::small_limits;
+use crate::testing::*;
 use crate::{Digest, Store};
 use std::{
     fs,

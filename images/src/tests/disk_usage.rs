@@ -1,9 +1,10 @@
 //! Tests of disk usage while an image is loaded, and of what remains after a failed load.
 
-use super::builders::*;
 use super::crash::copy_dir;
 use super::mounts::on_tmpfs;
+use super::small_limits;
 use crate::bundle::{Received, Step};
+use crate::testing::*;
 use crate::{Descriptor, Digest, LoadProgress, LoadedImage, Platform, Result, Store};
 use serde_json::json;
 use std::{

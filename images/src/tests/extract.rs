@@ -181,7 +181,7 @@ fn an_unprivileged_user_fills_read_only_and_foreign_directories() {
 fn only_a_container_gets_extended_attributes() {
     let value = b"\n\0\xff";
     let records: &[(&str, &[u8])] = &[("SCHILY.xattr.user.a", value)];
-    let tar = super::builders::TarBuilder::new().pax(records).dir("dir");
+    let tar = crate::testing::TarBuilder::new().pax(records).dir("dir");
     let tar = tar.pax(records).file("dir/file", "").finish();
     for (rules, expected) in [(AGENT, Some(&value[..])), (CLIENT, None)] {
         let root = tempfile::tempdir().unwrap();

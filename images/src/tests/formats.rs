@@ -1,6 +1,7 @@
 //! Tests of all supported archive formats, and that saving reproduces what was loaded.
 
-use super::builders::*;
+use super::small_limits;
+use crate::testing::*;
 use crate::{ContainerDefaults, Digest, ImportOptions, Kind, Platform, Store};
 use serde_json::json;
 use std::fs;

@@ -1,7 +1,8 @@
 //! Tests of which images are evicted when the disk is full, and in what order.
 
-use super::builders::{TarBuilder, layout, load, small_limits};
+use super::small_limits;
 use crate::store::Lease;
+use crate::testing::{TarBuilder, layout, load};
 use crate::{Descriptor, Digest, InUse, Kind, Store};
 use serde_json::json;
 use std::fs;

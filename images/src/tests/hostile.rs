@@ -5,7 +5,8 @@
 //! may change, and the store must contain exactly the same files as before. Entries that are valid
 //! but dangerous (devices, links) are tested in `layers`.
 
-use super::builders::*;
+use super::small_limits;
+use crate::testing::*;
 use crate::{Digest, Platform, Store};
 use serde_json::json;
 use std::{fs, path::Path};
@@ -319,7 +320,7 @@ fn bad_layouts() -> Vec<Case> {
     );
     fewer.name(manifest, "bad:1");
     let mut wrong_size = LayoutBuilder::default();
-    let config = wrong_size.blob(&super::builders::image_config(
+    let config = wrong_size.blob(&crate::testing::image_config(
         &host,
         vec![Digest::of(&hello_layer())],
     ));

@@ -1,8 +1,9 @@
 //! Tests of how layer entries are unpacked to disk and how layers stack.
 
-use super::builders::*;
 use super::mounts::with_private_mounts;
+use super::small_limits;
 use crate::Store;
+use crate::testing::*;
 use std::{
     fs,
     os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt},

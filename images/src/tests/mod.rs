@@ -13,12 +13,24 @@ mod gc;
 mod hostile;
 mod layers;
 mod names;
-mod registry;
-mod registry_http;
 mod sparse;
 mod staging;
 mod tar_split;
 mod uncompressed;
 
-mod builders;
 mod mounts;
+
+use crate::limits::Limits;
+
+/// Returns limits low enough for test archives to reach.
+fn small_limits() -> Limits {
+    Limits {
+        layer_entries_max: 2_000,
+        layer_bytes_max: 16 << 20,
+        layer_holes_max: 1 << 20,
+        expansion_max: 50,
+        expansion_free_bytes: 1 << 20,
+        archive_entries_max: 200,
+        archive_bytes_max: 64 << 20,
+    }
+}

@@ -1,6 +1,7 @@
 //! Tests of tags, image IDs and the rules for removing images.
 
-use super::builders::*;
+use super::small_limits;
+use crate::testing::*;
 use crate::{Digest, ImageUse, Kind, Removed, Store};
 use std::collections::BTreeSet;
 

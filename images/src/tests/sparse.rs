@@ -1,9 +1,9 @@
 //! Sparse files and binary attributes, in layers and in `cp`.
 
-use super::builders::*;
 use super::chunked::random_bytes;
 use crate::extract::{Options, Overwrite, Owner, Symlinks, extract};
 use crate::limits::Limits;
+use crate::testing::*;
 use crate::unpack::verify::find_difference;
 use crate::{Digest, ImportOptions, Store, Verified};
 use std::fs::{self, File};

@@ -1,10 +1,10 @@
 //! Tests that an arriving tar's files become the layer's, and that a slow table blocks no reader.
 
-use super::builders::{TarBuilder, hello_layer, layout, list_paths, load};
 use super::chunked::{
     Node, layer, node, node_with_image, random_bytes, start_fetch, transfer_part,
 };
 use crate::staging::Appender;
+use crate::testing::{TarBuilder, hello_layer, layout, list_paths, load};
 use crate::{Digest, Store};
 use rustix::fs::{CWD, FileType, Mode};
 use std::os::unix::fs::{FileExt, MetadataExt};

@@ -1,9 +1,10 @@
 //! Tests that layers stored only in unpacked form are rebuilt as identical blobs.
 
-use super::builders::*;
+use super::small_limits;
 use crate::chunked::ChunkList;
 use crate::chunker::Algorithm;
 use crate::store::{LayerRef, Lease, chain_ids, lock};
+use crate::testing::*;
 use crate::{Digest, Platform, Store};
 use serde_json::json;
 use std::{

@@ -1,8 +1,8 @@
 //! Tests of compressed layers that are transferred as their uncompressed content.
 
-use super::builders::{LayoutBuilder, TarBuilder, gzip, layout, load};
 use super::chunked::{layer, node, random_bytes, start_fetch, transfer_part};
 use crate::bundle::{Bundle, BundleOptions, Source, create};
+use crate::testing::{LayoutBuilder, TarBuilder, gzip, layout, load};
 use crate::{
     CHUNK_BYTES_MAX, Descriptor, Digest, Error, Kind, LoadProgress, Platform, Reference, Result,
     Store, listed_bytes,

@@ -7,7 +7,7 @@
 
 use super::{normalized_output, stack_config};
 use serde_json::{Value, json};
-use skep_control::compose::{self, File, Stack, Surroundings};
+use skep_compose::{File, Stack, Surroundings};
 use skep_tests::{Client, CmdOutput, Node, run, until};
 use std::collections::BTreeMap;
 use std::fs;
@@ -301,7 +301,7 @@ fn read_stack(dir: &Path, files: &[String]) -> Option<Stack> {
         environment: BTreeMap::from(variables),
         interpolates: true,
     };
-    let draft = compose::read(&files, context).ok()?;
+    let draft = skep_compose::read(&files, context).ok()?;
     let texts = draft.named_files().map(|path| (path, Ok(String::new())));
     let texts = texts.collect();
     Some(draft.finish(&texts).ok()?.stack)

@@ -10,8 +10,8 @@ mod deploy;
 mod validation;
 
 use serde_json::{Value, json};
-use skep_control::compose::{self, File, Surroundings};
-use skep_control::model::{FileKind, NetworkSpec, ServiceSpec};
+use skep_compose::{File, Surroundings};
+use skep_model::{FileKind, NetworkSpec, ServiceSpec};
 use skep_tests::{CmdOutput, docker, root, run, run_with_input, skep};
 use std::fs;
 use std::path::Path;
@@ -212,7 +212,7 @@ fn our_files_become_the_specs_that_dockers_client_makes() {
                 ..File::default()
             })
             .collect();
-        let draft = compose::read(&files, context).expect("the files are valid");
+        let draft = skep_compose::read(&files, context).expect("the files are valid");
         let text = |path: String| {
             let text = read(path.trim_start_matches("/stacks/"));
             (path, Ok(text))

@@ -11,8 +11,8 @@ use skep_control::engine::{
     Engine, Input, Message, NodeMembership, Recovered, Request, TransportEvent,
 };
 use skep_control::gossip::Keys;
-use skep_control::model::*;
 use skep_control::request::UpgradeRequest;
+use skep_model::*;
 use std::sync::{Arc, Mutex};
 
 const OUTDATED: &str = "waiting to be replaced: a config has changed";

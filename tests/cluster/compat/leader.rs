@@ -6,9 +6,9 @@ use skep_control::engine::{
     BootstrapCa, Config, Effects, Engine, Input, LogKey, Message, NodeJoin, Observation, Peer,
     Recovered, Request, Step, SwarmInit, Ticket, TransportEvent,
 };
-use skep_control::model::*;
 use skep_control::state::State;
 use skep_control::wire::{ClusterInfo, Report};
+use skep_model::*;
 use std::net::SocketAddr;
 
 pub(super) const LEADER: u8 = 1;

@@ -3,7 +3,7 @@
 use super::Cluster;
 use super::operators::Subject;
 use skep_control::engine::Request;
-use skep_control::model::ClusterSpec;
+use skep_model::ClusterSpec;
 
 /// The label of `swarm update --autopilot N`.
 pub(crate) const AUTOPILOT: &str = "skep.autopilot";

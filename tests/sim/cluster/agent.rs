@@ -13,7 +13,7 @@ use skep_control::membership::renewal::{
     self, CertificateStatus, Issuer, RenewalOutcome, RenewalSchedule,
 };
 use skep_control::membership::rotation::{self, RotationProgress};
-use skep_control::model::{Availability, NodeRole, TlsDescription};
+use skep_model::{Availability, NodeRole, TlsDescription};
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -307,7 +307,7 @@ impl Fleet {
         let description = node.description();
         self.credentials[n] = Credentials {
             issuer,
-            renew_at: renewal::renew_at(signed_at, not_after, jitter),
+            renew_at: skep_ca::certificate::renew_at(signed_at, not_after, jitter),
             not_after,
             trusted: cas,
             count: self.credentials[n].count + 1,

@@ -7,7 +7,7 @@ use crate::replay::run_seeds;
 use crate::single_node::random_spec;
 use skep_control::engine::{Input, Request, Ticket};
 use skep_control::health::{AlertRequest, INTERVAL_MS, Monitor, Notifier, Role};
-use skep_control::model::WallTime;
+use skep_model::WallTime;
 
 const STEP_MS: u64 = 500;
 const NOTHING: [&str; 0] = [];
@@ -275,7 +275,7 @@ fn an_address_that_no_node_can_hold_is_an_alert_if_its_service_runs() {
         spec.labels
             .insert("skep.address".into(), format!("192.0.2.5{replicas}"));
         let ports = &mut spec.endpoint_spec.get_or_insert_default().ports;
-        ports.push(skep_control::model::PortConfig {
+        ports.push(skep_model::PortConfig {
             target_port: 80,
             ..Default::default()
         });

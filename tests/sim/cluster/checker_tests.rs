@@ -4,8 +4,8 @@ use super::params::Params;
 use super::safety::{Checks, OVERLAP_MAX_MS};
 use super::{Cluster, Rng};
 use skep_control::engine::{Message, Step};
-use skep_control::model::*;
 use skep_control::wire::Assign;
+use skep_model::*;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// A deliberate bug in the simulated environment.

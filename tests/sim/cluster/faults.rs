@@ -3,7 +3,7 @@
 use super::node::id;
 use super::{Cluster, Event};
 use crate::executor::ContainerEvent;
-use skep_control::model::NodeRole;
+use skep_model::NodeRole;
 
 /// Longest pause between two faults, in ms.
 const PAUSE_MS: u64 = 8_000;

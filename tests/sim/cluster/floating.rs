@@ -9,7 +9,7 @@ use crate::replay;
 use crate::single_node::random_spec;
 use skep_control::engine::{Input, Request};
 use skep_control::floating::*;
-use skep_control::model::{Availability, EndpointSpec, PortConfig};
+use skep_model::{Availability, EndpointSpec, PortConfig};
 use std::net::{IpAddr, Ipv4Addr};
 
 const ADDRESS: Target = Target::Address(IpAddr::V4(Ipv4Addr::new(192, 168, 1, 50)));

@@ -8,7 +8,7 @@ use super::node::id;
 use super::operators::{Expectation, Operators, Subject};
 use super::{Cluster, Event};
 use skep_control::engine::{Input, Request, SwarmInit, View};
-use skep_control::model::NodeRole;
+use skep_model::NodeRole;
 
 /// Minimum wait for the survivor to notice that it is alone, in ms.
 const DETECT_MS: u64 = 3_000;

@@ -6,7 +6,7 @@ use super::wifi::cluster_with_service;
 use crate::replay;
 use crate::single_node::random_spec;
 use skep_control::engine::{Input, Request};
-use skep_control::model::{CREATE_DIRS_LABEL, Mount, PathInventory, PathState};
+use skep_model::{CREATE_DIRS_LABEL, Mount, PathInventory, PathState};
 use std::collections::BTreeMap;
 
 /// Each path is also the name of its services.

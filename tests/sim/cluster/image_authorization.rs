@@ -11,7 +11,7 @@ use skep_control::distribution::authorization::{
     APPROVAL_TTL_MS, ApprovalCache, Authorizer, Entitlement, Verdict,
 };
 use skep_control::engine::Request;
-use skep_control::model::{Millis, WORKER_ACCESS_LABEL};
+use skep_model::{Millis, WORKER_ACCESS_LABEL};
 use std::collections::BTreeMap;
 
 /// One service runs each image, and has its name.

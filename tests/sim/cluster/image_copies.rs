@@ -17,7 +17,7 @@ use skep_control::distribution::copies::{
     COPIES, COPIES_MIN, Keepers, Order, Outcome, RETRY_MS_MAX, Removal,
 };
 use skep_control::engine::{Condition, Images, Input, Request};
-use skep_control::model::{Millis, NodeRole, WorkerAccess};
+use skep_model::{Millis, NodeRole, WorkerAccess};
 use std::collections::{BTreeMap, BTreeSet};
 
 const TICK_MS: u64 = 500;

@@ -4,7 +4,7 @@ use super::Cluster;
 use super::admin::AUTOPILOT;
 use super::node::id;
 use skep_control::engine::View;
-use skep_control::model::*;
+use skep_model::*;
 use std::collections::BTreeSet;
 
 /// Time allowed for convergence after faults stop, in ms. A node that failed repeatedly is held

@@ -8,8 +8,8 @@
 use super::node::id;
 use super::{Cluster, Event, version_skew};
 use skep_control::engine::{Input, Message, TransportEvent, Trust};
-use skep_control::model::NodeId;
 use skep_control::wire::Channel;
+use skep_model::NodeId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Idle timeout of a link, in ms.

@@ -11,11 +11,10 @@ use crate::executor::{ContainerEvent, Executor};
 use crate::rng::Rng;
 use skep_control::discovery::Routes;
 use skep_control::engine::{
-    Config, Effects, Engine, Input, KeySource, Keys, NodeMembership, Peer, Recovered, RequestReply,
-    Step, Trust,
+    Config, Effects, Engine, Input, KeySource, Keys, NodeMembership, Peer, Recovered, Step, Trust,
 };
-use skep_control::model::*;
 use skep_control::worker::Observation;
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 

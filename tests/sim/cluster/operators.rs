@@ -11,8 +11,8 @@ use skep_control::engine::{
     ApiError, BootstrapCa, Input, JoinAccepted, NodeJoin, NodeMembership, Request, SwarmInit,
     Ticket, View,
 };
-use skep_control::model::*;
 use skep_control::request::{Kind, RequestReply};
+use skep_model::*;
 use std::collections::BTreeMap;
 
 /// Timeout of an operator's request, in ms.

@@ -1,7 +1,7 @@
 //! The parameters of a simulation run: the number of nodes and the kinds of faults.
 
 use crate::rng::Rng;
-use skep_control::model::NodeRole;
+use skep_model::NodeRole;
 
 /// Parameters that are derived once from the seed.
 #[derive(Clone, Debug)]

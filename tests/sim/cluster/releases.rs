@@ -11,9 +11,9 @@ use super::params::Params;
 use super::{Cluster, Rng};
 use crate::replay;
 use skep_control::engine::Request;
-use skep_control::model::stack::*;
-use skep_control::model::*;
 use skep_control::state::State;
+use skep_model::stack::*;
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 const STACK: &str = "shop";

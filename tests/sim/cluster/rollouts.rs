@@ -12,9 +12,9 @@ use super::safety::Slot;
 use super::{Cluster, Rng};
 use crate::replay;
 use skep_control::engine::{Request, Step, View};
-use skep_control::model::*;
 use skep_control::request::RequestReply;
 use skep_control::worker::Observation;
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum container start time, in ms. It is long enough for another change to arrive in between.

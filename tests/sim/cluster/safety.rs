@@ -12,7 +12,7 @@ use super::Cluster;
 use super::node::id;
 use crate::executor::Container;
 use skep_control::engine::{Message, Step, View};
-use skep_control::model::*;
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher};
 

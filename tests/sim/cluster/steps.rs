@@ -9,8 +9,8 @@ use super::releases::Owner;
 use super::{Cluster, Rng};
 use crate::executor::Phase;
 use crate::replay;
-use skep_control::model::stack::{RevisionStatus, StackDeploy};
-use skep_control::model::*;
+use skep_model::stack::{RevisionStatus, StackDeploy};
+use skep_model::*;
 use std::collections::BTreeMap;
 
 const POLL_MS: u64 = 100;

@@ -10,12 +10,12 @@ use super::releases::Owner;
 use super::{Cluster, Rng};
 use crate::replay;
 use skep_control::engine::Request;
-use skep_control::model::data_restore::*;
-use skep_control::model::nightly::{Night, NightlyBackup, NightlyRequest, Schedule};
-use skep_control::model::stack::{RevisionStatus, StackDeploy, StackRequest};
-use skep_control::model::updates::*;
-use skep_control::model::*;
 use skep_control::updates::{Pace, StepKind};
+use skep_model::data_restore::*;
+use skep_model::nightly::{Night, NightlyBackup, NightlyRequest, Schedule};
+use skep_model::stack::{RevisionStatus, StackDeploy, StackRequest};
+use skep_model::updates::*;
+use skep_model::*;
 use std::collections::BTreeSet;
 
 const STEP_MS: u64 = 1_000;

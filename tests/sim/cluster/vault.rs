@@ -7,7 +7,7 @@
 use super::{Cluster, Event};
 use crate::rng::Rng;
 use skep_control::engine::{Effects, Input, LogKey, LogKeys};
-use skep_control::model::Lock;
+use skep_model::Lock;
 use std::collections::VecDeque;
 
 /// Retry interval, in ms.

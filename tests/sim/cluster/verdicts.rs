@@ -10,9 +10,9 @@ use super::releases::Owner;
 use super::{Cluster, Rng};
 use crate::replay;
 use skep_control::health::Monitor;
-use skep_control::model::health::Kind;
-use skep_control::model::stack::{RevisionStatus, StackDeploy};
-use skep_control::model::{Labels, STACK_LABEL, ServiceMode, ServiceSpec, UpdateConfig};
+use skep_model::health::Kind;
+use skep_model::stack::{RevisionStatus, StackDeploy};
+use skep_model::{Labels, STACK_LABEL, ServiceMode, ServiceSpec, UpdateConfig};
 
 const STEP_MS: u64 = 1_000;
 /// How long the alert may be ahead of the verdict, in ms.

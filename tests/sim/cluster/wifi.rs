@@ -7,8 +7,8 @@ use super::{Cluster, Event, Rng};
 use crate::replay;
 use crate::single_node::random_spec;
 use skep_control::engine::Request;
-use skep_control::error::{NO_LEADER, NOT_THE_LEADER};
-use skep_control::model::*;
+use skep_model::error::{NO_LEADER, NOT_THE_LEADER};
+use skep_model::*;
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 

@@ -3,8 +3,8 @@
 use crate::executor::Executor;
 use skep_control::discovery::Routes;
 use skep_control::engine::{Effects, View};
-use skep_control::model::*;
 use skep_control::worker::Step;
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]

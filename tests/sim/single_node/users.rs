@@ -2,8 +2,8 @@
 
 use crate::rng::Rng;
 use skep_control::engine::View;
-use skep_control::model::*;
 use skep_control::request::Request;
+use skep_model::*;
 use std::collections::BTreeMap;
 
 /// The states that one service may legally be in.

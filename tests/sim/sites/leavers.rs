@@ -17,11 +17,11 @@ use skep_channel::{
     Signer, backup_passphrase, backup_passphrases, new_key_pair, new_site_key, open_order,
     order_path, report_path, seal_own_report, seal_report,
 };
-use skep_control::model::site::{Blob, KeyPair, Report, Site};
-use skep_control::sites::{
+use skep_images::bundle::SecretKey;
+use skep_model::site::{Blob, KeyPair, Report, Site};
+use skep_site_control::{
     Named, Protection, Release, RolloutPlan, Roster, Settings, SiteState, fingerprint,
 };
-use skep_images::bundle::SecretKey;
 use std::collections::{BTreeMap, BTreeSet};
 
 const SITES: usize = 6;

@@ -18,9 +18,9 @@ use crate::rng::Rng;
 use server::Server;
 use site::SimSite;
 use skep_channel::{Signer, new_site_key, open_report, order_path, report_path};
-use skep_control::model::site::{Blob, Stage};
-use skep_control::sites::{Release, RolloutPlan, Roster, Settings, SiteState, Tolerance, Wave};
 use skep_images::bundle::SecretKey;
+use skep_model::site::{Blob, Stage};
+use skep_site_control::{Release, RolloutPlan, Roster, Settings, SiteState, Tolerance, Wave};
 use std::collections::BTreeMap;
 
 const SITES: usize = 200;

@@ -16,11 +16,11 @@ use crate::rng::Rng;
 use skep_channel::{
     Files, Revisions, SharedKey, Signer, new_site_key, open_report, order_path, report_path,
 };
-use skep_control::model::site::Blob;
-use skep_control::sites::{
+use skep_images::bundle::SecretKey;
+use skep_model::site::Blob;
+use skep_site_control::{
     Named, Release, Rollback, RolloutPlan, Roster, Settings, SiteState, Tolerance, Undone, Wave,
 };
-use skep_images::bundle::SecretKey;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,11 +4,11 @@ use super::server::Server;
 use super::stack::{CUTS_LINK, Stack};
 use crate::rng::Rng;
 use skep_channel::{new_key_pair, open_order, order_path, report_path, seal_own_report};
-use skep_control::model::Millis;
-use skep_control::model::site::{
+use skep_model::Millis;
+use skep_model::site::{
     Blob, CommandResult, CommandState, Enrolment, KeyPair, Order, Report, Site, SiteRequest, Stage,
 };
-use skep_control::sites::{Action, Answer, DownloadError, Facts, Kind, Outcome, Poller};
+use skep_site_control::{Action, Answer, DownloadError, Facts, Kind, Outcome, Poller};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What one step of a download transfers, in bytes.

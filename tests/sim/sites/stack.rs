@@ -1,6 +1,6 @@
 //! A model of one site's stack: its revisions, and the verdicts that its leader gives them.
 
-use skep_control::model::stack::{
+use skep_model::stack::{
     RevisionStatus, ServicePhase, ServiceProgress, StackHistory, StackRevision,
 };
 use std::collections::BTreeMap;

@@ -5,7 +5,7 @@
 use skep_base::tls::PemFiles;
 use skep_console::exit::{CliResult, Exit};
 use skep_console::files;
-use skep_control::format::json::Value;
+use skep_templates::json::Value;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 

@@ -4,7 +4,7 @@
 use crate::{Client, RequestError, RequestResult};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use skep_control::format::json::Value;
+use skep_templates::json::Value;
 
 /// One response in two forms. Commands read `typed` and pass `raw` on.
 pub struct Document<T> {

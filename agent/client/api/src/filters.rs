@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use skep_compose::NAMESPACE_LABEL;
 use skep_console::exit::Exit;
-use skep_control::compose::NAMESPACE_LABEL;
 
 /// Filters by key; the API's document is `{"key":{"value":true}}`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -6,7 +6,7 @@
 use crate::connection::Connection;
 use skep_console::sys;
 use skep_console::{draft, exit};
-use skep_control::model::access_key::check_name;
+use skep_model::access_key::check_name;
 use skep_remote::{KeyFile, Memory, Session};
 use std::fs;
 use std::io;

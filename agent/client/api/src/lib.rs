@@ -50,7 +50,7 @@ use host::Host;
 pub use persistent::Download;
 use skep_console::exit::Exit;
 use skep_console::sys::{self, Socket};
-use skep_control::format::json::Value;
+use skep_templates::json::Value;
 pub use whole_tar::WholeTar;
 
 pub use skep_units::percent_encode;

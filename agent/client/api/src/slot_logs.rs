@@ -7,7 +7,7 @@ use crate::Client;
 use crate::routes::logs::{LogsOptions, parse_details};
 use skep_console::exit::{CliResult, Exit};
 use skep_console::stdcopy;
-use skep_control::model::is_compose;
+use skep_model::is_compose;
 use skep_types::service::Service;
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{BufRead as _, BufReader, Read as _};

@@ -7,7 +7,7 @@ use skep_client::wait::{Wait, now};
 use skep_client::{Client, RequestError, RequestResult};
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::term;
-use skep_control::model::UpgradeProgress;
+use skep_model::UpgradeProgress;
 use skep_types::upgrade::{UpgradeState, UpgradeStatus};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

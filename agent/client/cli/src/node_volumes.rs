@@ -5,7 +5,7 @@ use skep_client::Client;
 use skep_client::RequestResult;
 use skep_client::filters::Filters;
 use skep_console::exit;
-use skep_control::model::replication::DRIVER;
+use skep_model::replication::DRIVER;
 use skep_types::backup::{DataPlaces, HeldPoints};
 use skep_types::volume::Location;
 

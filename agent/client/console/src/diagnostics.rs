@@ -1,7 +1,7 @@
 //! Writes lines to standard error, and lets a deploy keep its warnings for its end.
 
 use skep_base::mutex::lock;
-use skep_control::format::secrecy;
+use skep_model::secrecy;
 use std::io::Write as _;
 use std::sync::Mutex;
 

@@ -4,8 +4,8 @@
 //! executed, 127 if it is not found, and otherwise the container's own code. Other failures exit
 //! with 1.
 
-use skep_control::labels;
-use skep_control::model::Labels;
+use skep_model::Labels;
+use skep_model::labels;
 use std::process::ExitCode;
 
 pub use crate::diagnostics::warn;

@@ -3,7 +3,7 @@
 use crate::exit::{self, CliResult, Exit};
 use crate::table;
 use crate::template::{Scope, Template};
-use skep_control::format::json::Value;
+use skep_templates::json::Value;
 
 /// The columns and default templates of a listing.
 pub struct Listing {
@@ -61,7 +61,7 @@ impl Row {
     }
 
     /// Adds the `Labels` column, and the labels that `.Label` looks up in a template.
-    pub fn with_labels(self, labels: &skep_control::model::Labels) -> Self {
+    pub fn with_labels(self, labels: &skep_model::Labels) -> Self {
         let entry = |(key, value): (&String, &String)| (key.clone(), Value::String(value.clone()));
         let pairs: Vec<String> = labels.iter().map(|(k, v)| format!("{k}={v}")).collect();
         self.with("Labels", pairs.join(","))

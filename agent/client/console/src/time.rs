@@ -7,7 +7,7 @@ use jiff::civil::{DateTime, Time};
 use jiff::fmt::rfc2822;
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::Offset;
-use skep_control::model::WallTime;
+use skep_model::WallTime;
 
 use crate::units;
 

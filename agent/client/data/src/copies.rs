@@ -6,8 +6,8 @@ use skep_client::wait::{self, Wait};
 use skep_client::{Client, RequestResult};
 use skep_console::exit::{self, CliResult};
 use skep_console::units::human_size;
-use skep_control::model::NodeId;
-use skep_control::model::replication::{
+use skep_model::NodeId;
+use skep_model::replication::{
     CopyState, CopyStatus, VolumeReply, VolumeRequest, VolumeStatus, lag_text,
 };
 use skep_types::replication::SyncResponse;

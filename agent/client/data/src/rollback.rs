@@ -5,10 +5,10 @@ use skep_client::Client;
 use skep_console::Interrupt;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::text::printable;
-use skep_control::model::replication::WaysBack;
-use skep_control::model::stack::StackReport;
 use skep_deploy::rollout::Screen;
 use skep_deploy::stack::wait_for_restarts;
+use skep_model::replication::WaysBack;
+use skep_model::stack::StackReport;
 use skep_types::replication::Restore;
 use skep_types::timeline::{EntryKind, Timeline};
 

@@ -11,7 +11,7 @@ use skep_console::files;
 use skep_console::meter::Meter;
 use skep_console::pack;
 use skep_console::text::printable;
-use skep_control::model::backup::SavedVolume;
+use skep_model::backup::SavedVolume;
 use skep_project::PassphraseSource;
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;

@@ -1,7 +1,7 @@
 //! The names of stacks and of their services, and which of those services need each other.
 
 use skep_console::exit::CliResult;
-use skep_control::model::{ServiceSpec, needed_services};
+use skep_model::{ServiceSpec, needed_services};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub fn check_name(stack: &str) -> CliResult {

@@ -1,6 +1,6 @@
 //! Writes the leader's plan for a deploy as lines.
 
-use skep_control::model::stack::{ServiceAction, ServiceChange};
+use skep_model::stack::{ServiceAction, ServiceChange};
 use std::collections::BTreeSet;
 
 /// Returns a line for each service that changes, with its differences below it, and one line for

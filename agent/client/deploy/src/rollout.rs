@@ -10,8 +10,8 @@ use skep_console::Interrupt;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::text::printable;
 use skep_console::{progress, stdcopy};
-use skep_control::model::TaskId;
-use skep_control::model::stack::{ServiceChange, StackReport};
+use skep_model::TaskId;
+use skep_model::stack::{ServiceChange, StackReport};
 use skep_types::bundle::{DeployEvent, Failure};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read as _, Write as _};
@@ -334,7 +334,7 @@ fn last_lines(client: &Client, task: &str) -> Option<String> {
         output.extend(content);
         rest = later;
     }
-    let text = skep_control::format::secrecy::hide(&String::from_utf8_lossy(&output));
+    let text = skep_model::secrecy::hide(&String::from_utf8_lossy(&output));
     let lines: Vec<_> = text.lines().map(|line| format!("  {line}\n")).collect();
     (!lines.is_empty()).then(|| lines.concat())
 }

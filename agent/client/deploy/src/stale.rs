@@ -4,8 +4,8 @@ use crate::project::node_platforms;
 use crate::sources::node::NodeSource;
 use skep_client::Client;
 use skep_images::bundle::{ImageVariant, variants, variants_for};
-use skep_images::registry::{Login, Registries, RegistryFailure, Remote};
 use skep_images::{Digest, Error, Kind, Reference};
+use skep_registry::{Login, Registries, RegistryFailure, Remote};
 use std::collections::BTreeSet;
 
 /// How far a check goes to tell two digests of one image from two images.

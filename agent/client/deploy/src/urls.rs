@@ -5,7 +5,7 @@ use skep_client::filters::Filters;
 use skep_client::wait::{self, Wait};
 use skep_client::{Client, RequestResult};
 use skep_console::exit;
-use skep_control::labels::{ADDRESS_LABEL, MDNS_LABEL};
+use skep_model::labels::{ADDRESS_LABEL, MDNS_LABEL};
 use skep_types::node::Node;
 use skep_types::service::{Port, Service};
 use skep_types::state::TaskState;

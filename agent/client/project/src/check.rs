@@ -1,9 +1,9 @@
 //! Checks a stack on the client, for the commands and daemons with which no leader does.
 
+use skep_compose::Specs;
 use skep_console::exit::warn;
-use skep_control::compose::Specs;
-use skep_control::labels;
 use skep_control::stack;
+use skep_model::labels;
 
 /// Prepares the services' environments for a deploy, and gives the warnings that no leader does.
 pub fn prepare(specs: &mut Specs) {

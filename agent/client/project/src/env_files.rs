@@ -5,8 +5,8 @@
 
 use crate::Project;
 use crate::load::without_dots;
+use skep_compose::{ComposeError, Draft, Loaded, Service};
 use skep_console::exit::CliResult;
-use skep_control::compose::{ComposeError, Draft, Loaded, Service};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 

@@ -22,7 +22,7 @@ impl Environment {
         let Some(value) = self.variables.get(argument) else {
             return Ok(argument.to_owned());
         };
-        skep_control::compose::check_variable(argument, value)?;
+        skep_compose::check_variable(argument, value)?;
         Ok(format!("{argument}={value}"))
     }
 }

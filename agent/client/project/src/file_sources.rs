@@ -2,9 +2,9 @@
 //! to create a service that mounts it.
 
 use crate::Project;
+use skep_compose::{Content, Service};
 use skep_console::exit::CliResult;
-use skep_control::compose::{Content, Service};
-use skep_control::model::{EMPTY_LABEL, FileKind};
+use skep_model::{EMPTY_LABEL, FileKind};
 use skep_units::error_text;
 use std::fs;
 

@@ -1,7 +1,7 @@
 //! Warns about the options of a stack file that have no effect.
 
+use skep_compose::{Ineffective, Loaded};
 use skep_console::exit;
-use skep_control::compose::{Ineffective, Loaded};
 use std::collections::BTreeSet;
 
 /// Warns about options that are omitted from the printed stack.

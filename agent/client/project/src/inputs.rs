@@ -6,8 +6,8 @@ use crate::Project;
 use crate::env_files::required_env_files;
 use crate::load::{FILES_VARIABLE, NAME_VARIABLE, Reading, without_dots};
 use skep_base::files::{mode_and_owner, with_slashes};
-use skep_control::compose::{PROFILES, Stack};
-use skep_control::model::project_files::{
+use skep_compose::{PROFILES, Stack};
+use skep_model::project_files::{
     FILE_BYTES_MAX, FILES_MAX, KeptFile, OwnedDirectory, ProjectFiles,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -185,7 +185,7 @@ impl Project {
     fn used_variables(&self, kept: &ProjectFiles, shell: &BTreeMap<String, String>) -> String {
         let mut names: BTreeSet<String> = self.inputs.content_variables.iter().cloned().collect();
         for bytes in kept.files.values().filter_map(KeptFile::bytes) {
-            names.extend(mentioned(&skep_control::compose::decode(&bytes)));
+            names.extend(mentioned(&skep_compose::decode(&bytes)));
         }
         // A name without a value takes that of the shell.
         for service in self.loaded.stack.services.values() {
@@ -264,7 +264,7 @@ impl Project {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_control::compose::{File, Surroundings};
+    use skep_compose::{File, Surroundings};
 
     #[test]
     fn a_kept_variable_is_read_as_it_was() {

@@ -5,11 +5,11 @@ use crate::env_files::finish_without_unread;
 use crate::file_sources::MissingSource;
 use crate::inputs::Inputs;
 use skep_base::files::is_same_file;
-use skep_console::exit::{CliResult, Exit, warn};
-use skep_control::compose::{
-    self, ComposeError, Dialect, Draft, FILE_BYTES_MAX, File, Header, Loaded, PROFILES,
-    Surroundings, VariableUses,
+use skep_compose::{
+    ComposeError, Dialect, Draft, FILE_BYTES_MAX, File, Header, Loaded, PROFILES, Surroundings,
+    VariableUses,
 };
+use skep_console::exit::{CliResult, Exit, warn};
 use skep_units::error_text;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
@@ -133,7 +133,7 @@ impl Project {
             inputs.add_file(path);
             read_text(path)
         };
-        let files = compose::with_included(files, &context, &mut fetch).map_err(to_error)?;
+        let files = skep_compose::with_included(files, &context, &mut fetch).map_err(to_error)?;
         let environment = Environment {
             variables: context.environment.clone(),
         };
@@ -155,7 +155,7 @@ impl Project {
             .collect();
         let warnings = &mut loaded.remarks.warnings;
         warnings.retain(|text| {
-            reading.explains_choices || !text.starts_with(compose::INACTIVE_WARNING)
+            reading.explains_choices || !text.starts_with(skep_compose::INACTIVE_WARNING)
         });
         if !reading.is_quiet {
             print_warnings(&loaded.remarks.warnings);
@@ -232,7 +232,7 @@ impl Project {
     pub fn name_public_values(&self, stack_file: &str, advice: &str) {
         let mut values = self.env_values();
         values.retain(|(name, value)| {
-            !name.starts_with("COMPOSE_") && compose::shows_value(stack_file, value)
+            !name.starts_with("COMPOSE_") && skep_compose::shows_value(stack_file, value)
         });
         let names: BTreeSet<_> = values.iter().map(|(name, _)| name.as_str()).collect();
         if !names.is_empty() {
@@ -329,7 +329,7 @@ fn read_with_named(
     reading: Reading<'_>,
 ) -> CliResult<Draft> {
     let keeps_variables = reading.is_compose && !reading.interpolates;
-    let read = |context| compose::read_with(files, context, dialect, keeps_variables);
+    let read = |context| skep_compose::read_with(files, context, dialect, keeps_variables);
     let draft = read(context.clone()).map_err(to_error)?;
     let wanted = reading
         .named_services
@@ -391,7 +391,7 @@ fn chosen_env_files(named: &[String]) -> Vec<String> {
 fn shell_variables() -> BTreeMap<String, String> {
     let text = |text: std::ffi::OsString| {
         text.into_string()
-            .unwrap_or_else(|text| compose::decode(text.as_encoded_bytes()))
+            .unwrap_or_else(|text| skep_compose::decode(text.as_encoded_bytes()))
     };
     std::env::vars_os()
         .map(|(name, value)| (text(name), text(value)))
@@ -538,7 +538,7 @@ fn read_bounded(reader: impl Read) -> Result<String, String> {
              that the stack names under configs or secrets"
         ));
     }
-    Ok(compose::decode(&bytes))
+    Ok(skep_compose::decode(&bytes))
 }
 
 #[cfg(test)]

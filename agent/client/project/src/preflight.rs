@@ -2,13 +2,13 @@
 
 use skep_bundle::passphrase;
 use skep_bundle::stack_file::{StackFile, check_name};
+use skep_compose::Specs;
 use skep_console::exit::{CliResult, Exit};
-use skep_control::compose::Specs;
-use skep_control::model::FileKind;
-use skep_control::model::stack::StackDeploy;
 use skep_control::stack::{Rehearsal, escape_templates};
 use skep_images::Digest;
 use skep_images::bundle::Bundle;
+use skep_model::FileKind;
+use skep_model::stack::StackDeploy;
 use std::path::Path;
 
 /// Checks the bundle's content, its stack and its secrets. `name` is the stack's name, and `others`

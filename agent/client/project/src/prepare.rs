@@ -2,8 +2,8 @@
 
 use crate::Project;
 use crate::ignored::warn_ignored;
+use skep_compose::{APPLIED_BUILD_KEYS, CLIENT_KEYS, RESTART_WITH_KEY};
 use skep_console::exit::{CliResult, Exit};
-use skep_control::compose::{APPLIED_BUILD_KEYS, CLIENT_KEYS, RESTART_WITH_KEY};
 
 impl Project {
     /// Warns of the keys without effect, and names the images that are built.

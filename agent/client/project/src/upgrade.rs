@@ -1,8 +1,8 @@
 //! Reads the archives of a release of skep, for an upgrade.
 
 use skep_console::exit::CliResult;
-use skep_control::model::{ReleaseArchive, UpgradeSpec};
 use skep_images::release;
+use skep_model::{ReleaseArchive, UpgradeSpec};
 use skep_units::text::decode;
 use std::fs::File;
 use std::io::{self, BufReader, Read as _};

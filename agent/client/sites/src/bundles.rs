@@ -7,13 +7,13 @@ use crate::{leaks, settings, unset};
 use skep_bundle::passphrase::decrypt_with_any;
 use skep_bundle::stack_file::{self, StackFile};
 use skep_channel::{BLOBS_DIR, digest_of, has_digest};
+use skep_compose::VariableUses;
 use skep_console::draft;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::units::human_size;
-use skep_control::compose::{self, VariableUses};
-use skep_control::model::site::{Blob, Delta};
-use skep_control::sites::{Release, Roster, Settings};
 use skep_images::bundle::{Bundle, create_delta};
+use skep_model::site::{Blob, Delta};
+use skep_site_control::{Release, Roster, Settings};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Seek as _};
@@ -197,9 +197,9 @@ fn describe(bundle: &Bundle, path: &Path) -> CliResult<Release> {
     }
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     Ok(Release {
-        name: skep_control::model::clean_name(&name),
+        name: skep_model::clean_name(&name),
         stack,
-        variables: compose::open_variables(&String::from_utf8_lossy(text)),
+        variables: skep_compose::open_variables(&String::from_utf8_lossy(text)),
         secrets: secrets.into_iter().map(|secret| secret.key).collect(),
         ..Release::default()
     })

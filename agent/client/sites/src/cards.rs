@@ -9,7 +9,7 @@ use skep_base::disk::Durability;
 use skep_base::provision::{SETTINGS_FILE, SITE_CARD_FILE, SITE_FILE};
 use skep_channel::{Files as _, cards_path, open_cards, seal_cards};
 use skep_console::exit::{self, CliResult};
-use skep_control::model::site::Route;
+use skep_model::site::Route;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Component, Path, PathBuf};

@@ -6,10 +6,10 @@ use crate::{reports, survey};
 use skep_base::disk::Durability;
 use skep_channel::Signer;
 use skep_console::exit::{CliResult, Exit};
-use skep_control::model::site::Command;
-use skep_control::sites::{Rekeying, Roster, Settings};
 use skep_http::{FileServer, Webhook};
 use skep_images::bundle::SecretKey;
+use skep_model::site::Command;
+use skep_site_control::{Rekeying, Roster, Settings};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 

@@ -4,11 +4,11 @@ use crate::directory::Directory;
 use crate::{show_progress, some_sites};
 use skep_bundle::stack_file::{BundledSecret, StackFile};
 use skep_console::exit::{self, CliResult, Exit};
-use skep_control::model::site::Deployment;
-use skep_control::sites::{Release, Roster, Settings};
 use skep_control::stack::Rehearsal;
 use skep_images::bundle::Bundle;
+use skep_model::site::Deployment;
 use skep_project::preflight;
+use skep_site_control::{Release, Roster, Settings};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The most different mistakes that are reported.

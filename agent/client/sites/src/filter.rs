@@ -1,6 +1,6 @@
 //! The `--filter` of `sites ls`. As in Docker, a site must match one value of each key, and every label.
 
-use skep_control::sites::SiteState;
+use skep_site_control::SiteState;
 use std::collections::BTreeMap;
 
 const KEYS: [&str; 6] = ["condition", "label", "name", "release", "state", "trouble"];

@@ -3,8 +3,8 @@
 use crate::directory::Directory;
 use crate::some_sites;
 use skep_console::exit::{self, CliResult};
-use skep_control::model::site::JobState;
-use skep_control::sites::Kind;
+use skep_model::site::JobState;
+use skep_site_control::Kind;
 use std::collections::BTreeMap;
 
 /// A site's release before a command changes its values.

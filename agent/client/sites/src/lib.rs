@@ -1,5 +1,5 @@
 //! The owner's side of sites: manages many swarms through the files of one static server.
-//! `skep_control::sites` makes the decisions.
+//! `skep_site_control` makes the decisions.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -71,6 +71,6 @@ pub fn some_sites(names: &[impl AsRef<str>]) -> String {
     let names: Vec<_> = names.iter().map(AsRef::as_ref).collect();
     match names[..] {
         [name] => format!("site {name}"),
-        _ => format!("sites {}", skep_control::sites::some_of(&names)),
+        _ => format!("sites {}", skep_site_control::some_of(&names)),
     }
 }

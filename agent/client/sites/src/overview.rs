@@ -7,7 +7,7 @@ use crate::reports;
 use crate::survey::Site;
 use serde_json::{Value, json};
 use skep_console::exit::CliResult;
-use skep_control::sites::{Roster, SiteState};
+use skep_site_control::{Roster, SiteState};
 use std::path::Path;
 
 /// Fails unless `path` is a directory of sites.

@@ -9,15 +9,15 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use skep_bundle::stack_file::StackFile;
 use skep_console::exit::{CliResult, Exit};
-use skep_control::compose::IMAGE_LABEL;
-use skep_control::format::secrecy;
-use skep_control::model::{FileKind, ServiceSpec};
-use skep_control::sites::{Kind, Member, Release, Roster, Settings, SitesBySecret};
 use skep_control::stack::{
     Detail, data_targets, secret_details, service_details, variable_details,
 };
 use skep_images::bundle::Bundle;
 use skep_images::{Digest, Platform, Reference};
+use skep_model::labels::IMAGE_LABEL;
+use skep_model::secrecy;
+use skep_model::{FileKind, ServiceSpec};
+use skep_site_control::{Kind, Member, Release, Roster, Settings, SitesBySecret};
 use std::collections::{BTreeMap, BTreeSet};
 
 type Table = BTreeMap<String, String>;
@@ -541,7 +541,7 @@ impl<'a> ReleaseNotes<'a> {
             size: release.bundle.size,
             overridden_secrets,
             project_secrets,
-            withheld: skep_control::sites::some_of(&roster.withheld_names()),
+            withheld: skep_site_control::some_of(&roster.withheld_names()),
             missing_platforms: missing_platforms(roster, &new.bundle)?,
         })
     }

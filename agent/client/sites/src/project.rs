@@ -8,14 +8,14 @@ use crate::release::ReleaseOptions;
 use crate::reports;
 use crate::settings;
 use skep_client::Client;
+use skep_compose::{BundleSettings, IMAGE_LABEL, VariableUses};
 use skep_console::exit::{self, CliResult};
-use skep_control::compose::{self, BundleSettings, IMAGE_LABEL, VariableUses};
-use skep_control::sites::{Roster, Settings};
 use skep_deploy::sources::{ComputerOptions, SourceOptions, ThisComputer};
 use skep_images::bundle::{Bundle, BundleOptions, ImageVariant, Source};
 use skep_images::{Digest, Platform};
 use skep_project::images::{self, Fleet, ImagePolicy};
 use skep_project::{Contents, Project, Reading};
+use skep_site_control::{Roster, Settings};
 use skep_types::bundle::LatestLoad;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -143,7 +143,7 @@ fn read_secrets(project: &Project) -> CliResult<Settings> {
     for (key, secret) in secrets.filter(|(_, secret)| !secret.external.is_external) {
         let file = Path::new(&secret.file);
         match secret.environment.value() {
-            Some(value) if !value.is_empty() && !compose::is_open(value) => {
+            Some(value) if !value.is_empty() && !skep_compose::is_open(value) => {
                 settings::set_secret_bytes(&mut sealed, key, value.as_bytes());
             }
             _ if file.is_file() => settings::set_secret(&mut sealed, key, file)?,
@@ -246,11 +246,13 @@ pub(crate) fn pack(
         &mut project,
         &options.sources.archives().collect::<Vec<_>>(),
     )?;
-    let mut bundle_settings = BundleSettings::default();
-    bundle_settings.stack = Some(name);
+    let bundle_settings = BundleSettings {
+        stack: Some(name),
+        ..BundleSettings::default()
+    };
     let contents = Contents::read(&project, &bundle_settings, false)?;
     let env_values = project.env_values();
-    let stack = compose::seal_values(&contents.stack_file, &env_values)?;
+    let stack = skep_compose::seal_values(&contents.stack_file, &env_values)?;
     project.name_public_values(&stack.text, "they are in keys that cannot be sealed");
     packed.sealed.values = stack.values;
     // A release is known by its bundle's digest, which must therefore change with what is sealed.

@@ -9,8 +9,8 @@ use crate::waves::{RolloutOptions, RolloutStatus, Waves, has_waves};
 use crate::{check, os_release, reports, unset};
 use skep_client::Client;
 use skep_console::exit::{CliResult, Exit};
-use skep_control::sites::{Kind, Named, Settings, some_of};
 use skep_project::PassphraseSource;
+use skep_site_control::{Kind, Named, Settings, some_of};
 use std::path::Path;
 
 pub struct ReleaseOptions<'a> {

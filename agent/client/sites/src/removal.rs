@@ -11,7 +11,7 @@ use crate::sharing::{OnConflict, change};
 use serde::{Deserialize, Serialize};
 use skep_base::disk::Durability;
 use skep_console::exit::{self, CliResult};
-use skep_control::sites::{KeptSecrets, Pin, Settings, check_name};
+use skep_site_control::{KeptSecrets, Pin, Settings, check_name};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -16,9 +16,9 @@ use skep_channel::{
 };
 use skep_console::exit::{self, CliResult};
 use skep_console::time;
-use skep_control::model::site::{CommandResult, Diagnosis, Report};
-use skep_control::sites::Member;
 use skep_http::FileError;
+use skep_model::site::{CommandResult, Diagnosis, Report};
+use skep_site_control::Member;
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};

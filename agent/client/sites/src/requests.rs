@@ -6,8 +6,8 @@ use crate::sharing::{OnConflict, change};
 use crate::survey::Site;
 use crate::{reports, some_sites};
 use skep_console::exit::{self, CliResult, Exit};
-use skep_control::model::site::{Command, JobState};
-use skep_control::sites::Kind;
+use skep_model::site::{Command, JobState};
+use skep_site_control::Kind;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 

@@ -2,9 +2,9 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use skep_control::format::secrecy;
-use skep_control::model::site::Report;
-use skep_control::sites::Roster;
+use skep_model::secrecy;
+use skep_model::site::Report;
+use skep_site_control::Roster;
 
 /// The secrets that the owner has given to one site, also inside its values.
 pub(crate) struct SiteSecrets {

@@ -8,7 +8,7 @@ use crate::sharing::{OnConflict, change_with_upload};
 use crate::waves::{self, RolloutOptions, RolloutStatus};
 use crate::{check, jobs, reports, survey};
 use skep_console::exit::{self, CliResult, Exit};
-use skep_control::sites::{Kind, Named, RolloutPlan, Roster, Settings, SiteState};
+use skep_site_control::{Kind, Named, RolloutPlan, Roster, Settings, SiteState};
 use std::collections::BTreeSet;
 use std::path::Path;
 

@@ -3,10 +3,10 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use skep_console::files;
-use skep_control::model::SECOND;
-use skep_control::model::site::Window;
-use skep_control::sites::Settings;
 use skep_http::FileServer;
+use skep_model::SECOND;
+use skep_model::site::Window;
+use skep_site_control::Settings;
 use std::path::Path;
 
 /// The settings that a flag and a column have the same name for.

@@ -10,7 +10,7 @@ use backon::{BackoffBuilder as _, ExponentialBuilder};
 use skep_base::disk::Durability;
 use skep_channel::{Revisions, SharedKey};
 use skep_console::exit::{self, CliResult, Exit};
-use skep_control::sites::Roster;
+use skep_site_control::Roster;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;

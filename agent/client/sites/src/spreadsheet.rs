@@ -9,7 +9,7 @@ use crate::settings;
 use csv_core::{ReadFieldResult, ReaderBuilder};
 use skep_console::exit::{CliResult, Exit};
 use skep_console::files;
-use skep_control::sites::{Settings, check_name};
+use skep_site_control::{Settings, check_name};
 use std::collections::BTreeSet;
 use std::path::Path;
 

@@ -7,8 +7,8 @@ use crate::sharing::{OnConflict, change};
 use crate::waves::RolloutStatus;
 use skep_console::exit::{CliResult, Exit};
 use skep_control::health::Message;
-use skep_control::sites::{Notice, command_line};
 use skep_http::{Verdict, Webhook};
+use skep_site_control::{Notice, command_line};
 use std::path::Path;
 use std::time::Duration;
 

@@ -7,10 +7,10 @@ use crate::filter::Filter;
 use crate::reports;
 use crate::sharing::REKEYED_FORMAT;
 use skep_console::exit::{self, CliResult};
-use skep_control::model::clean_name;
-use skep_control::model::health::Condition;
-use skep_control::model::site::{CommandResult, Report};
-use skep_control::sites::{
+use skep_model::clean_name;
+use skep_model::health::Condition;
+use skep_model::site::{CommandResult, Report};
+use skep_site_control::{
     Kind, Member, Protection, Roster, Settings, SiteState, Standing, command_line, remedy_at,
 };
 use std::path::Path;

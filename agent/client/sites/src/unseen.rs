@@ -8,7 +8,7 @@ use crate::release::ReleaseOptions;
 use serde::{Deserialize, Serialize};
 use skep_base::disk::Durability;
 use skep_console::exit::{self, CliResult};
-use skep_control::sites::{Roster, Settings, some_of};
+use skep_site_control::{Roster, Settings, some_of};
 use std::collections::BTreeSet;
 
 const FILE: &str = "unseen.json";

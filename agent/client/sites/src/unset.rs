@@ -3,8 +3,8 @@
 
 use crate::plan::{Group, Orders, Plan, ServiceChange, ServicePlan};
 use crate::some_sites;
+use skep_compose::{UsePlace, VariableState, VariableUse, VariableUses};
 use skep_console::exit::{CliResult, Exit};
-use skep_control::compose::{UsePlace, VariableState, VariableUse, VariableUses};
 use skep_control::stack::Detail;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,8 +2,8 @@
 
 use crate::directory::Directory;
 use skep_console::exit::{self, CliResult};
-use skep_control::model::SECOND;
-use skep_control::sites::{Kind, Pace, RolloutPlan, Roster, Tolerance, Wave};
+use skep_model::SECOND;
+use skep_site_control::{Kind, Pace, RolloutPlan, Roster, Tolerance, Wave};
 use std::collections::BTreeMap;
 
 const SOAK_SECONDS_DEFAULT: u64 = 3600;

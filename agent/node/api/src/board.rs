@@ -5,7 +5,7 @@ use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use skep_backend::Machine;
 use skep_base::error::{Error, Result};
-use skep_control::model::WallTime;
+use skep_model::WallTime;
 use skep_types::machine::{BLINK_PATH, BLINK_SECONDS_MAX, CLOCK_PATH};
 use std::time::Duration;
 

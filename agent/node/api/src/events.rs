@@ -12,7 +12,7 @@ use hyper::body::Bytes;
 use serde_json::json;
 use skep_backend::{Containers, Event, EventKind, Events, Peers, SwarmState, System};
 use skep_base::error::{Error, Result};
-use skep_control::model::{SECOND, WallTime};
+use skep_model::{SECOND, WallTime};
 use skep_types::system::{self, Actor};
 use smol::future::FutureExt as _;
 use smol::stream::{Stream, StreamExt};

@@ -4,7 +4,7 @@ use crate::restore_points::gather;
 use crate::timeline::{Project, StackPoints};
 use skep_backend::{Peers, Replicas};
 use skep_base::error::{Error, Result};
-use skep_control::model::replication::{PointOrder, ReleaseStep, RestorePoint, Rollback};
+use skep_model::replication::{PointOrder, ReleaseStep, RestorePoint, Rollback};
 use skep_types::backup::RESTORE_SOURCE;
 use skep_types::replication::{PointList, Restore};
 use std::collections::{BTreeMap, BTreeSet};

@@ -10,9 +10,7 @@ use serde_json::{Value, json};
 use skep_backend::{Peers, Replicas, SwarmView, Volume, VolumeCreate, Volumes};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::Contact;
-use skep_control::model::replication::{
-    DRIVER, ReplicatedVolume, VolumeReply, VolumeRequest, check_name,
-};
+use skep_model::replication::{DRIVER, ReplicatedVolume, VolumeReply, VolumeRequest, check_name};
 use skep_types::replication::{PATH, SYNC_PATH, SyncResponse};
 use std::time::{Duration, Instant};
 

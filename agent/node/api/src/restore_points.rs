@@ -7,8 +7,8 @@ use crate::{point_choice, proxy};
 use skep_backend::{Peers, Replicas, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_control::engine::Contact;
-use skep_control::model::NodeId;
-use skep_control::model::replication::{
+use skep_model::NodeId;
+use skep_model::replication::{
     PointOrder, PointPolicy, PointSource, RestorePoint, RestoreRequest, VolumeRequest,
 };
 use skep_types::replication::{
@@ -202,10 +202,12 @@ async fn restore<B: Peers + Replicas>(mut call: Call<B>) -> Result<Reply> {
         };
         (volume.clone(), source)
     });
-    let mut request = RestoreRequest::default();
-    request.sources = sources.collect();
-    request.rollback = choice.step;
-    request.keeps_files = body.keeps_files;
+    let request = RestoreRequest {
+        sources: sources.collect(),
+        rollback: choice.step,
+        keeps_files: body.keeps_files,
+        ..RestoreRequest::default()
+    };
     let mut reply = Restoring {
         points: choice.points,
         notes: choice.notes.into_iter().collect(),

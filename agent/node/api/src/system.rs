@@ -12,8 +12,8 @@ use skep_backend::{
 };
 use skep_base::VERSION;
 use skep_base::error::{Error, Result};
-use skep_control::model::Labels;
-use skep_images::registry::Registries;
+use skep_model::Labels;
+use skep_registry::Registries;
 use skep_types::condition::{AgentWarning, Topic};
 use skep_types::system::{
     Component, DiskUsage, IndexInfo, Info, ManagerAddress, Platform, Plugins, RegistryConfig,
@@ -105,7 +105,7 @@ async fn info<B: Containers + Images + Membership + Peers + System>(
     let node = call.node.info().await;
     let disk = call.node.disk_error().await;
     warnings.extend(disk.map(|text| Topic::Disk.warning(text)));
-    let registries = call.node.images().registries();
+    let registries = call.node.registries();
     let proxies = registries.proxies().masked();
     let mut info = Info {
         http_proxy: proxies.http,

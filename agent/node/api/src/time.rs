@@ -1,7 +1,7 @@
 //! Parses timestamps and durations from clients, and formats durations for display.
 
 use skep_base::error::{Error, Result};
-use skep_control::model::{SECOND, WallTime};
+use skep_model::{SECOND, WallTime};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Returns the wall-clock time, for display.

@@ -7,10 +7,10 @@ use crate::replication;
 use crate::unsupported::CLUSTER_VOLUMES;
 use skep_backend::{Peers, Replicas, SET_ASIDE_INFIX, System, Volume, VolumeCreate, Volumes};
 use skep_base::error::{Error, Kind, Result};
-use skep_control::model::replication::{
+use skep_model::replication::{
     DRIVER, KEEP_MS_DEFAULT, KEEP_OPTION, PointPolicy, diverged_from, keep_text,
 };
-use skep_control::model::{ID_LEN, PROJECT_DRIVER, STACK_LABEL};
+use skep_model::{ID_LEN, PROJECT_DRIVER, STACK_LABEL};
 use skep_types::backup::KEPT_INFIX;
 use skep_types::volume::{self, CreateRequest, ListResponse, PruneResponse, UsageData};
 use std::collections::BTreeSet;

@@ -3,7 +3,7 @@
 use crate::ExecConfig;
 use serde::{Deserialize, Serialize};
 use skep_base::error::Result;
-use skep_control::model::{
+use skep_model::{
     ContainerCreate, ContainerId, EndpointSettings, HostConfig, HostRestartPolicy, PortBinding,
     PortConfig, WallTime,
 };

@@ -3,7 +3,7 @@
 use skep_base::error::Error;
 
 pub const NETWORK_DRIVERS: [&str; 5] = ["bridge", "host", "macvlan", "null", "overlay"];
-pub use skep_control::model::LOG_DRIVERS;
+pub use skep_model::LOG_DRIVERS;
 
 /// Returns Docker's error for an unsupported log driver.
 pub fn unknown_log_driver(name: &str) -> Error {

@@ -2,7 +2,7 @@
 //! and link-local addresses.
 
 use skep_base::error::{Error, Result};
-use skep_control::model::{ADDRESS_OPTION, EndpointSettings, interface};
+use skep_model::{ADDRESS_OPTION, EndpointSettings, interface};
 use std::net::IpAddr;
 
 const IFNAME_OPTION: &str = "com.docker.network.endpoint.ifname";

@@ -4,7 +4,7 @@
 //! stays bounded.
 
 use skep_base::mutex::lock;
-use skep_control::model::{Labels, WallTime};
+use skep_model::{Labels, WallTime};
 use smol::channel::{Receiver, Sender, unbounded};
 use smol::stream::Boxed;
 use std::collections::VecDeque;

@@ -1,6 +1,6 @@
 //! A snapshot of a network on this node, for inspect.
 
-use skep_control::model::{ContainerId, Network};
+use skep_model::{ContainerId, Network};
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default)]

@@ -1,6 +1,6 @@
 //! Information that a node reports about itself.
 
-use skep_control::model::Labels;
+use skep_model::Labels;
 
 /// Data for `info` and `version`, excluding values that the API computes itself (counts, API
 /// versions).
@@ -26,7 +26,7 @@ pub struct NodeInfo {
     /// Engine labels, `K=V`.
     pub labels: Labels,
     /// Resources other than CPU and memory that tasks can reserve.
-    pub generic_resources: Vec<skep_control::model::GenericResource>,
+    pub generic_resources: Vec<skep_model::GenericResource>,
     /// 1 or 2.
     pub cgroup_version: u8,
     pub controllers: Controllers,

@@ -1,7 +1,7 @@
 //! Stream types for data between a container and a client.
 
 use skep_base::error::{Error, Result};
-use skep_control::model::{Labels, WallTime};
+use skep_model::{Labels, WallTime};
 use smol::io::{AsyncRead, AsyncWrite};
 use smol::stream::Boxed;
 use std::pin::Pin;

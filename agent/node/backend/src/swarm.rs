@@ -1,8 +1,8 @@
 //! Swarm types for the API: the leader's location, peer streams and join requests.
 
 use skep_control::engine::Contact;
-use skep_control::model::access_key::AccessKey;
-use skep_control::model::{NodeId, WorkerAccess};
+use skep_model::access_key::AccessKey;
+use skep_model::{NodeId, WorkerAccess};
 use smol::io::{AsyncRead, AsyncWrite};
 
 /// This node's view of which node is the leader.

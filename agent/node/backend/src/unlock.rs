@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::alphabet::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use skep_base::error::{Error, Result};
-use skep_control::model::{UNLOCK_KEY_BYTES, UnlockKey};
+use skep_model::{UNLOCK_KEY_BYTES, UnlockKey};
 
 const PREFIX: &str = "SWMKEY-1-";
 /// Unpadded base64. Like Docker, it ignores the unused bits of the last character.

@@ -1,6 +1,6 @@
 //! A named volume of this node.
 
-use skep_control::model::{Labels, WallTime};
+use skep_model::{Labels, WallTime};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Volume {

@@ -1,8 +1,8 @@
 //! What the steps of a restore with volumes take and return.
 
-use skep_control::model::NodeId;
-use skep_control::model::backup::{SavedVolume, VolumePlan};
 use skep_control::request::SwarmRestore;
+use skep_model::NodeId;
+use skep_model::backup::{SavedVolume, VolumePlan};
 use std::collections::BTreeMap;
 use std::io::Read;
 

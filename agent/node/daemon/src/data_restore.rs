@@ -5,8 +5,8 @@ use crate::engine_handle::EngineHandle;
 use skep_backend::Backend;
 use skep_base::threads::{spawn, unblock};
 use skep_control::engine::View;
-use skep_control::model::data_restore::DataRestore;
 use skep_executor::{RestoreStaging, StagedSession};
+use skep_model::data_restore::DataRestore;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -3,7 +3,7 @@
 
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Input, LogKeys, Request, RequestReply, View};
-use skep_control::model::{NodeId, WorkerAccess};
+use skep_model::{NodeId, WorkerAccess};
 use skep_transport::identity::NodeKey;
 use smol::channel::{Receiver, Sender, bounded};
 use std::sync::Arc;

@@ -8,7 +8,7 @@ use skep_backend::KeyStream;
 use skep_base::mutex::lock;
 use skep_base::threads::spawn;
 use skep_control::engine::View;
-use skep_control::model::access_key::{AccessKey, CaLineage, Role};
+use skep_model::access_key::{AccessKey, CaLineage, Role};
 use skep_transport::{ClientConnection, Greeting, REVOKED};
 use smol::channel::Sender;
 use smol::net::unix::UnixStream;

@@ -4,8 +4,8 @@
 //! goes to `skep_base::log_ring`.
 
 use log::{Level, LevelFilter, Log, Metadata, Record};
-use skep_control::format::secrecy;
-use skep_control::model::WallTime;
+use skep_model::WallTime;
+use skep_model::secrecy;
 use std::io::Write;
 use std::time::{SystemTime, UNIX_EPOCH};
 

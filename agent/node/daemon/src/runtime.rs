@@ -4,21 +4,18 @@ use skep_backend::EventLog;
 use skep_base::error::Result;
 use skep_executor::{ClusterRequest, Executor, Settings, StableApiSocket};
 use skep_http::Proxies;
-use skep_images::registry::Registries;
 use skep_network::Network;
 use skep_provision::flags::Flags;
+use skep_registry::Registries;
 use smol::channel::Sender;
 
 /// Maximum number of queued requests to fetch from other nodes. Each task sends one at a time.
 pub(super) const FETCH_REQUESTS_MAX: usize = 64;
 
-/// Opens the image store and configures its registry access.
+/// Opens the image store.
 pub(super) async fn open_images(flags: &Flags) -> Result<skep_images::Store> {
-    let registries = Registries::new(&flags.registry_mirrors, &flags.insecure_registries)?;
-    let registries = registries.with_proxies(Proxies::from_environment());
     let data_dir = flags.data_dir.clone();
     let images = skep_base::threads::unblock(move || skep_images::Store::open(&data_dir)).await?;
-    images.reach(registries);
     images.share_all_files(flags.image_share_all);
     Ok(images)
 }
@@ -32,6 +29,8 @@ pub(super) async fn open_executor(
     fetch_tx: Sender<ClusterRequest>,
     api_socket: Option<StableApiSocket>,
 ) -> Result<Executor> {
+    let registries = Registries::new(&flags.registry_mirrors, &flags.insecure_registries)?;
+    let registries = registries.with_proxies(Proxies::from_environment());
     let network = Network::open(skep_network::Options {
         data_dir: flags.data_dir.clone(),
         run_dir: flags.run_dir.clone(),
@@ -49,7 +48,7 @@ pub(super) async fn open_executor(
     };
     Executor::new(
         settings,
-        images.clone(),
+        (images.clone(), registries),
         network,
         events.clone(),
         observation_tx,

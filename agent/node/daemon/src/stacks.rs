@@ -7,8 +7,8 @@ use skep_base::error::{Error, Result};
 use skep_base::threads::unblock;
 use skep_bundle::passphrase::Passphrase;
 use skep_control::engine::Request;
-use skep_control::model::stack::{BundlePassphrase, StackReport, StackRequest};
 use skep_control::request::RequestReply;
+use skep_model::stack::{BundlePassphrase, StackReport, StackRequest};
 use skep_network::Network;
 use std::collections::BTreeMap;
 

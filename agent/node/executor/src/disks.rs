@@ -10,7 +10,7 @@ use skep_base::error::{Error, Result};
 use skep_base::mirror;
 use skep_base::mutex::lock;
 use skep_base::{files::resolve_symlinks, mount_check::Mounts};
-use skep_control::format::shell_word;
+use skep_units::shell_word;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;

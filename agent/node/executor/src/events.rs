@@ -3,7 +3,7 @@
 use crate::container::Container;
 use crate::time::now;
 use skep_backend::{Event, EventKind, EventLog};
-use skep_control::model::{Labels, NetworkId};
+use skep_model::{Labels, NetworkId};
 
 /// Networks that every node has and that cannot be removed.
 const PREDEFINED: [&str; 3] = ["bridge", "host", "none"];

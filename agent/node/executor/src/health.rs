@@ -18,8 +18,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use skep_backend::{ContainerExit, Health, HealthStatus, Probe};
 use skep_base::clock::with_timeout;
 use skep_base::threads::Task;
-use skep_control::model::{self, HealthConfig};
 use skep_control::worker::Observation;
+use skep_model::HealthConfig;
 use skep_shim::{AttachOptions, ExecSpec, Shim};
 use smol::channel::Receiver;
 use std::path::{Path, PathBuf};
@@ -58,7 +58,7 @@ struct HealthCheck {
 
 impl HealthCheck {
     /// Returns the container's health check, or `None` if it has none.
-    fn from_config(config: &model::Config) -> Option<Self> {
+    fn from_config(config: &skep_model::Config) -> Option<Self> {
         let check = config.healthcheck.as_ref()?;
         let (kind, rest) = check.test.split_first()?;
         let command = match kind.as_str() {
@@ -454,14 +454,14 @@ mod tests {
     use super::*;
 
     fn check(test: &[&str]) -> Option<HealthCheck> {
-        HealthCheck::from_config(&model::Config {
+        HealthCheck::from_config(&skep_model::Config {
             healthcheck: Some(HealthConfig {
                 test: test.iter().map(|word| (*word).to_owned()).collect(),
                 start_period: 10_000_000_000,
                 retries: 2,
                 ..HealthConfig::default()
             }),
-            ..model::Config::default()
+            ..skep_model::Config::default()
         })
     }
 

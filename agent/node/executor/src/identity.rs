@@ -6,8 +6,8 @@
 use rustix::fs::XattrFlags;
 use rustix::rand::{GetRandomFlags, getrandom};
 use skep_base::mutex::lock;
-use skep_control::model::data_report::DataReport;
-use skep_control::model::identity::{DataCopy, DataIdentity, XATTR};
+use skep_model::data_report::DataReport;
+use skep_model::identity::{DataCopy, DataIdentity, XATTR};
 use smol::channel::{Receiver, Sender, bounded};
 use std::fs::File;
 use std::io;

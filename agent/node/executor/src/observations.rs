@@ -4,8 +4,8 @@ use crate::container::Container;
 use crate::container::record::{Record, Status};
 use skep_backend::HealthStatus;
 use skep_base::mutex::lock;
-use skep_control::model::{Address, Health, TaskId};
 use skep_control::worker::Observation;
+use skep_model::{Address, Health, TaskId};
 use skep_network::Sandbox;
 use smol::channel::Sender;
 use std::collections::BTreeSet;
@@ -137,8 +137,7 @@ pub(crate) fn exit_observation(container: &Container, at_boot: bool) -> Option<O
             task: task.clone(),
             code: state.exit_code,
             oom: state.oom_killed,
-            message: if state.started_at.is_never()
-                || state.error == skep_control::model::OWNER_EXITED_ERROR
+            message: if state.started_at.is_never() || state.error == skep_model::OWNER_EXITED_ERROR
             {
                 state.error.clone()
             } else {
@@ -190,7 +189,7 @@ fn addresses(sandbox: &Sandbox) -> Vec<Address> {
 }
 
 /// Returns the task's host ports with the port numbers that were actually bound.
-fn bound_ports(record: &Record, sandbox: &Sandbox) -> Vec<skep_control::model::PortConfig> {
+fn bound_ports(record: &Record, sandbox: &Sandbox) -> Vec<skep_model::PortConfig> {
     let mut ports = record.host_ports.clone();
     for port in &mut ports {
         let protocol = match port.protocol.as_str() {

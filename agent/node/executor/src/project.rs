@@ -1,6 +1,6 @@
 //! Tells whether a container belongs to a Compose project. No I/O.
 
-use skep_control::model::{CONTAINER_NAME_LABEL, ContainerCreate};
+use skep_model::{CONTAINER_NAME_LABEL, ContainerCreate};
 use skep_oci::task::{ONE_OFF_CONTAINER_LABEL, PROJECT_LABEL};
 
 /// Returns the name of the container's Compose project.

@@ -21,8 +21,8 @@ use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Kind, Result};
 use skep_base::mutex::lock;
 use skep_control::catalog;
-use skep_control::model::{ContainerSpec, FileId, FileKind, TaskId};
 use skep_control::template::{FileContext, TaskContext, expansion_error};
+use skep_model::{ContainerSpec, FileId, FileKind, TaskId};
 use skep_oci::BindMount;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CStr;
@@ -463,7 +463,7 @@ fn render_files(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_control::model::{ConfigReference, FileTarget, SecretReference};
+    use skep_model::{ConfigReference, FileTarget, SecretReference};
 
     fn target(name: &str, uid: &str) -> Option<FileTarget> {
         Some(FileTarget {

@@ -4,8 +4,8 @@
 
 use skep_base::error::Error;
 use skep_base::mutex::lock;
-use skep_control::model::TaskId;
 use skep_control::worker::Step;
+use skep_model::TaskId;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;

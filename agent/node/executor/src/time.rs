@@ -1,6 +1,6 @@
 //! The wall clock.
 
-use skep_control::model::WallTime;
+use skep_model::WallTime;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Returns the wall-clock time, for display.

@@ -366,7 +366,7 @@ fn forward_rules(bridges: &[&NetworkConfig], vxlan_port: Option<u16>) -> Vec<Vec
 mod tests {
     use super::*;
     use crate::store::config::network_config;
-    use skep_control::model::{IpamConfig, Network as NetworkRecord};
+    use skep_model::{IpamConfig, Network as NetworkRecord};
 
     fn bridge(id: &str, subnet: &str, internal: bool) -> NetworkConfig {
         let mut record = NetworkRecord {

@@ -63,7 +63,7 @@ use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Result};
 use skep_control::discovery::Routes;
 use skep_control::health::{AgentWarning, Topic};
-use skep_control::model::{
+use skep_model::{
     ContainerNames, EndpointSettings, Listener, Network as NetworkRecord, NetworkId, NetworkSpec,
     WallTime,
 };

@@ -5,7 +5,7 @@
 
 use crate::inputs::Device;
 use skep_base::error::{Error, Result};
-use skep_control::model::{HostConfig, ThrottleDevice};
+use skep_model::{HostConfig, ThrottleDevice};
 use std::path::Path;
 
 /// One block I/O limit.

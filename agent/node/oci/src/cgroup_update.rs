@@ -2,7 +2,7 @@
 
 use crate::inputs::HostFacts;
 use crate::resources::{cpu_quota, swap_limit};
-use skep_control::model::HostConfig;
+use skep_model::HostConfig;
 
 /// The writes to perform, in order: cgroup v1 controller name, file and value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

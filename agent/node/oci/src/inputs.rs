@@ -6,7 +6,7 @@
 use crate::capabilities::Capabilities;
 use oci_spec::runtime::LinuxDeviceType;
 use serde::{Deserialize, Serialize};
-use skep_control::model::ContainerCreate;
+use skep_model::ContainerCreate;
 use std::path::{Path, PathBuf};
 
 /// A host directory or file that is mounted into the container: a bind, the directory of a named or

@@ -1,7 +1,7 @@
 //! Fills the unset fields of a container's configuration from its image, by Docker's rules.
 
 use crate::process::variable_name;
-use skep_control::model::Config;
+use skep_model::Config;
 use std::collections::HashSet;
 
 /// Merges the image's configuration into the user's.
@@ -61,9 +61,8 @@ fn merge_env(user: &mut Vec<String>, image: &[String]) {
 /// Merges entrypoint and command. A user-specified entrypoint does not inherit the image's command.
 /// An entrypoint of one empty string clears the image's entrypoint.
 fn merge_command(user: &mut Config, image: &Config) {
-    let is_set = |argv: &Option<skep_control::model::Argv>| {
-        argv.as_ref().is_some_and(|argv| !argv.0.is_empty())
-    };
+    let is_set =
+        |argv: &Option<skep_model::Argv>| argv.as_ref().is_some_and(|argv| !argv.0.is_empty());
     if is_set(&user.entrypoint) {
         if let Some(argv) = &mut user.entrypoint
             && argv.0.iter().all(String::is_empty)
@@ -83,7 +82,7 @@ fn merge_command(user: &mut Config, image: &Config) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_control::model::{Argv, HealthConfig};
+    use skep_model::{Argv, HealthConfig};
 
     fn argv(args: &[&str]) -> Option<Argv> {
         Some(Argv(args.iter().map(|w| (*w).to_owned()).collect()))

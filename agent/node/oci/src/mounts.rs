@@ -241,7 +241,7 @@ fn check_absolute(target: &Path) -> Result<()> {
 mod tests {
     use super::*;
     use serde_json::{Value, json};
-    use skep_control::model::{Mount, TmpfsOptions};
+    use skep_model::{Mount, TmpfsOptions};
 
     /// Returns the mounts at `target`, as JSON.
     fn find(table: &[super::Mount], target: &str) -> Vec<Value> {

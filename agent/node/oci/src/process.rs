@@ -6,7 +6,7 @@ use oci_spec::runtime::{
     LinuxCapabilities, PosixRlimit, PosixRlimitBuilder, PosixRlimitType, Process, User,
 };
 use skep_base::error::{Error, Result};
-use skep_control::model::{Config, HostConfig, Ulimit};
+use skep_model::{Config, HostConfig, Ulimit};
 use std::collections::{HashMap, HashSet};
 
 /// The default `PATH`.
@@ -17,9 +17,8 @@ pub(crate) const INIT_PATH: &str = "/sbin/docker-init";
 
 /// Returns the command line: the entrypoint followed by the command.
 pub(crate) fn args(config: &Config, init: bool) -> Result<Vec<String>> {
-    let to_args = |argv: &Option<skep_control::model::Argv>| {
-        argv.as_ref().map(|a| a.0.clone()).unwrap_or_default()
-    };
+    let to_args =
+        |argv: &Option<skep_model::Argv>| argv.as_ref().map(|a| a.0.clone()).unwrap_or_default();
     let mut args = to_args(&config.entrypoint);
     args.extend(to_args(&config.cmd));
     if args.is_empty() {
@@ -246,7 +245,7 @@ mod tests {
     use super::*;
     use oci_spec::runtime::Capability;
     use serde_json::json;
-    use skep_control::model::Argv;
+    use skep_model::Argv;
     use std::path::Path;
 
     fn strings(list: &[&str]) -> Vec<String> {

@@ -6,7 +6,7 @@ use oci_spec::runtime::{
     LinuxCpu, LinuxDeviceCgroup, LinuxDeviceType, LinuxMemory, LinuxPids, LinuxResources,
 };
 use skep_base::error::{Error, Result};
-use skep_control::model::HostConfig;
+use skep_model::HostConfig;
 
 /// The CFS period used for `--cpus`, in microseconds.
 const CPU_PERIOD: i64 = 100_000;

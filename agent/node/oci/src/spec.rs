@@ -9,7 +9,7 @@ use oci_spec::runtime::{
     Linux, LinuxDevice, LinuxNamespace, LinuxNamespaceType, LinuxResources, Root, Spec,
 };
 use skep_base::error::{Error, Result};
-use skep_control::model::HostConfig;
+use skep_model::HostConfig;
 use std::collections::HashMap;
 use std::path::Path;
 
@@ -369,7 +369,7 @@ mod tests {
     use super::*;
     use crate::KernelFeatures;
     use serde_json::json;
-    use skep_control::model::{Argv, ContainerCreate};
+    use skep_model::{Argv, ContainerCreate};
 
     fn inputs() -> SpecInputs {
         let mut create = ContainerCreate::default();

@@ -1,6 +1,6 @@
 //! Translates a service's task into a container create request, as dockerd's swarm executor does.
 
-use skep_control::model::{
+use skep_model::{
     Address, Argv, CONTAINER_NAME_LABEL, ComposeNames, Condition, Config, ContainerCreate,
     Dependency, DeviceMapping, EXPOSE_LABEL, Empty, EndpointSettings, HostConfig, IPC_LABEL,
     Labels, LogConfig, NETWORK_MODE_LABEL, NetworkAttachmentConfig, NetworkingConfig, OWNER_PREFIX,
@@ -246,7 +246,7 @@ fn host_config(spec: &ServiceSpec) -> HostConfig {
     host
 }
 
-fn security_options(privileges: &skep_control::model::Privileges) -> Vec<String> {
+fn security_options(privileges: &skep_model::Privileges) -> Vec<String> {
     let mut options = Vec::new();
     if privileges.no_new_privileges {
         options.push("no-new-privileges=true".to_owned());
@@ -364,7 +364,7 @@ fn networking(spec: &ServiceSpec, addresses: &[Address]) -> NetworkingConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_control::model::{Limits, Privileges, ResourceRequirements, SeccompOpts};
+    use skep_model::{Limits, Privileges, ResourceRequirements, SeccompOpts};
 
     const TASK: TaskIdentity<'_> = TaskIdentity {
         service_id: "s1",

@@ -5,7 +5,7 @@ use crate::arp::DISCARD_PORT;
 use crate::program::run;
 use crate::wire;
 use skep_base::interfaces;
-use skep_control::uplink::Gateway;
+use skep_uplink::Gateway;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV6, UdpSocket};
 use std::time::Duration;

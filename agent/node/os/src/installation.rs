@@ -6,7 +6,7 @@
 use crate::program::{one_line, run};
 use crate::{failed, packages, write_synced};
 use skep_base::tries::Tries;
-use skep_control::sites::some_of;
+use skep_site_control::some_of;
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

@@ -1,6 +1,6 @@
 //! Describes the board's system. It only reads files.
 
-use skep_control::model::os::OsInventory;
+use skep_model::os::OsInventory;
 use std::fs;
 use std::path::Path;
 

@@ -1,5 +1,5 @@
 //! Reads and changes the system under the agent. NetworkManager, apt, dpkg and systemd do the work.
-//! [`skep_control::model::os`] defines an OS release.
+//! [`skep_model::os`] defines an OS release.
 //!
 //! | module | does |
 //! |---|---|

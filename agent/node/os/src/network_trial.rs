@@ -11,9 +11,9 @@ use crate::profiles::{self, EXTENSION, VOLATILE_DIR};
 use crate::program::run;
 use crate::route_order::FirstRoute;
 use crate::{Agent, arp, gateway, reach, survey, write_synced};
-use skep_control::keyfile::{Keyfile, Medium, StoredProfile, break_ties};
-use skep_control::model::os::{Loss, Profile};
-use skep_control::uplink::{Reach, advice};
+use skep_model::os::{Loss, Profile};
+use skep_uplink::keyfile::{Keyfile, Medium, StoredProfile, break_ties};
+use skep_uplink::{Reach, advice};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -39,7 +39,7 @@ pub(crate) fn prepare(wanted: &[Profile]) -> Result<Vec<StoredProfile>, String> 
     let mut checked = Vec::new();
     for profile in wanted {
         let about = |reason| format!("{}: {reason}", profile.path());
-        skep_control::keyfile::check_name(&profile.name).map_err(about)?;
+        skep_uplink::keyfile::check_name(&profile.name).map_err(about)?;
         let keyfile = Keyfile::parse(&profile.text).map_err(about)?;
         let addresses = keyfile.static_addresses();
         let mut stored = keyfile.stored(&profile.name, PRIORITY);

@@ -2,7 +2,7 @@
 
 use crate::program::{run, run_with_input};
 use crate::route_order::FirstRoute;
-use skep_control::keyfile::{Keyfile, Medium, Setting};
+use skep_uplink::keyfile::{Keyfile, Medium, Setting};
 use std::path::PathBuf;
 
 /// How long a profile may take to join its network and get an address, in seconds. NetworkManager

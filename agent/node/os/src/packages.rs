@@ -4,7 +4,7 @@
 
 use crate::program::{command, one_line, run};
 use crate::{failed, name_of, paths_in};
-use skep_control::sites::some_of;
+use skep_site_control::some_of;
 use skep_tree::{Kind, TarReader};
 use std::collections::BTreeMap;
 use std::fs::{self, File};

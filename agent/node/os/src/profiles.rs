@@ -3,7 +3,7 @@
 //! Invariant: only one part of the agent changes the network at a time. It holds [`lock`].
 
 use crate::{failed, name_of, paths_in, write_synced};
-use skep_control::keyfile::{PREFIX, StoredProfile};
+use skep_uplink::keyfile::{PREFIX, StoredProfile};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};

@@ -5,8 +5,8 @@
 
 use crate::profiles::{self, EXTENSION};
 use crate::{gateway, name_of, network_trial, nmcli, paths_in, survey, write_synced};
-use skep_control::keyfile::{self, Keyfile, StoredProfile};
 use skep_images::bundle::PublicKey;
+use skep_uplink::keyfile::{self, Keyfile, StoredProfile};
 use std::fs::{self, File};
 use std::io::Read as _;
 use std::path::{Path, PathBuf};

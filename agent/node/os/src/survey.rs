@@ -4,8 +4,8 @@ use crate::gateway::{self, ATTEMPTS};
 use crate::nmcli::{self, Connection, Device};
 use crate::program::run;
 use crate::{profiles, wire};
-use skep_control::keyfile::{Keyfile, Medium, StoredProfile};
-use skep_control::uplink::{Candidate, Link, Probe, Survey};
+use skep_uplink::keyfile::{Keyfile, Medium, StoredProfile};
+use skep_uplink::{Candidate, Link, Probe, Survey};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, UdpSocket};
 

@@ -1,5 +1,5 @@
 //! Watches the board's links for as long as the agent runs, and takes the steps that
-//! [`skep_control::uplink::Fallback`] decides.
+//! [`skep_uplink::Fallback`] decides.
 //!
 //! Invariant: while every link works on its preferred profile, a look costs one ARP request for each
 //! gateway, and runs no program.
@@ -8,9 +8,9 @@ use crate::gateway::{self, ATTEMPTS};
 use crate::profiles::{self, EXTENSION, VOLATILE_DIR};
 use crate::survey::{self, Prober};
 use crate::{arp, name_of, nmcli, paths_in, wifi, wire, write_synced};
-use skep_control::keyfile::{Medium, StoredProfile, break_ties};
-use skep_control::model::Millis;
-use skep_control::uplink::{Fallback, STAND_IN_PRIORITY, Step, Survey};
+use skep_model::Millis;
+use skep_uplink::keyfile::{Medium, StoredProfile, break_ties};
+use skep_uplink::{Fallback, STAND_IN_PRIORITY, Step, Survey};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 

@@ -4,7 +4,7 @@
 use crate::nmcli::{self, Connection};
 use crate::profiles::VOLATILE_DIR;
 use crate::write_synced;
-use skep_control::keyfile::Medium;
+use skep_uplink::keyfile::Medium;
 use std::fs;
 use std::path::Path;
 

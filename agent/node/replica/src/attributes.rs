@@ -49,7 +49,7 @@ impl Attributes {
 
     /// Leaves out the identity of a directory's data.
     pub(crate) fn drop_identity(&mut self) {
-        let name = skep_control::model::identity::XATTR.as_bytes();
+        let name = skep_model::identity::XATTR.as_bytes();
         self.xattrs.retain(|xattr| xattr.name != name);
     }
 

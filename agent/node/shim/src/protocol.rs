@@ -99,7 +99,7 @@ pub struct Lease {
     pub stop_signal: i32,
     /// It follows the launch in its message, whose encoding is released.
     #[serde(skip)]
-    pub timing: skep_control::model::FenceTiming,
+    pub timing: skep_model::FenceTiming,
 }
 
 /// The result of a successful start.

@@ -27,7 +27,7 @@ use simple_dns::{CLASS, Name, Packet, PacketFlag, ResourceRecord};
 use skep_base::interfaces::AddressChanges;
 use skep_base::mdns::{PACKET_MAX, PORT, join, multicast, open};
 use skep_base::threads::unblock;
-use skep_control::model::NodeId;
+use skep_model::NodeId;
 use skep_remote::mdns::{
     ANY_MANAGER, SERVICE, build_query, is_peer_query, parse_response, service_name,
 };

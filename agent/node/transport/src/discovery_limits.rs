@@ -5,7 +5,7 @@
 //!
 //! Invariant: a manager always answers, since a node that has just booted knows no one else.
 
-use skep_control::model::NodeId;
+use skep_model::NodeId;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 

@@ -3,7 +3,7 @@
 
 use crate::discovery::build_response;
 use skep_base::mdns::{self, PACKET_MAX};
-use skep_control::model::{ClusterId, NodeId};
+use skep_model::{ClusterId, NodeId};
 use skep_remote::mdns::is_peer_query;
 use std::io;
 use std::time::{Duration, Instant};

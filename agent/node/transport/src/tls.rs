@@ -29,9 +29,9 @@ use rustls::{
 use skep_base::error::{Error, Result};
 use skep_base::tls::provider;
 use skep_control::engine::Trust;
-use skep_control::model::{ClusterId, NodeId, NodeRole};
 use skep_control::wire::{VERSION, VERSION_MIN};
 use skep_http::CipherPreference;
+use skep_model::{ClusterId, NodeId, NodeRole};
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

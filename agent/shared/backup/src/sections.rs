@@ -10,8 +10,8 @@
 use crate::stream::{FrameReader, FrameWriter};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use skep_control::model::backup::SavedVolume;
-use skep_control::model::identity::DataCopy;
+use skep_model::backup::SavedVolume;
+use skep_model::identity::DataCopy;
 use skep_types::backup::{Omission, VOLUME_LIST_BYTES_MAX};
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};

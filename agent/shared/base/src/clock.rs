@@ -6,7 +6,7 @@
 use crate::disk::{self, Durability};
 use crate::error::Result;
 use rustix::time::{ClockId, Timespec, clock_gettime, clock_settime};
-use skep_control::model::{Millis, SECOND, WallTime};
+use skep_model::{Millis, SECOND, WallTime};
 use std::path::Path;
 
 pub use crate::timeout::{with_timeout, with_timeout_or_else};

@@ -5,7 +5,7 @@
 //! each start for as long as it needs attention.
 
 use crate::mutex::lock;
-use skep_control::health::{AgentWarning, Topic};
+use skep_model::health::{AgentWarning, Topic};
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};

@@ -112,9 +112,9 @@ impl From<skep_images::Error> for Error {
     }
 }
 
-impl From<skep_control::engine::ApiError> for Error {
-    fn from(error: skep_control::engine::ApiError) -> Self {
-        use skep_control::engine::Kind as Why;
+impl From<skep_model::error::ApiError> for Error {
+    fn from(error: skep_model::error::ApiError) -> Self {
+        use skep_model::error::Kind as Why;
         let kind = match error.kind {
             Why::Invalid => Kind::Invalid,
             Why::NotFound => Kind::NotFound,
@@ -134,7 +134,7 @@ impl From<skep_control::engine::ApiError> for Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_control::error::{ApiError, LOCKED, NOT_THE_LEADER};
+    use skep_model::error::{ApiError, LOCKED, NOT_THE_LEADER};
 
     #[test]
     fn only_a_missing_leader_becomes_no_leader() {

@@ -2,7 +2,7 @@
 
 use crate::{disk, kernel, wifi};
 use rustix::fs::StatVfsMountFlags;
-use skep_control::health::Reading;
+use skep_model::health::Reading;
 use skep_types::machine::{Disk, Machine, Vitals, Wifi};
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -40,8 +40,8 @@ pub struct FleetKeys {
 
 /// Checks the lifetime of a join token, which is a duration such as `720h`.
 pub fn check_token_lifetime(text: &str) -> Result<(), String> {
-    match skep_control::format::units::parse_duration(text) {
-        Ok(skep_control::model::SECOND..) => Ok(()),
+    match skep_units::parse_duration(text) {
+        Ok(skep_model::SECOND..) => Ok(()),
         _ => Err(format!(
             "{text:?} is not a duration of at least a second, such as \"720h\" or \"90m\""
         )),

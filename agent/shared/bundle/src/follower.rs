@@ -3,8 +3,8 @@
 //!
 //! Invariant: the verdict is the leader's. This only decides when to stop waiting for one.
 
-use skep_control::model::TaskId;
-use skep_control::model::stack::{RevisionStatus, ServicePhase, StackHistory, StackRevision};
+use skep_model::TaskId;
+use skep_model::stack::{RevisionStatus, ServicePhase, StackHistory, StackRevision};
 use skep_types::bundle::{Cause, DeployEvent, Failure};
 use skep_types::stack::Stack;
 use std::collections::{BTreeMap, BTreeSet};

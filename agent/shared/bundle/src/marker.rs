@@ -1,7 +1,7 @@
 //! Names the *marker*: the config by which a swarm remembers a bundle whose medium cannot.
 
-use skep_control::model::ClusterId;
 use skep_images::Digest;
+use skep_model::ClusterId;
 use skep_types::stack::MARKER_PREFIX;
 
 /// Separates the bundle's digest from the swarm's ID in a heading.

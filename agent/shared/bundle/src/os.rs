@@ -5,8 +5,8 @@
 
 use crate::passphrase::Secrets;
 use serde::{Deserialize, Serialize};
-use skep_control::model::os::{OsRelease, Profile};
 use skep_images::bundle::Bundle;
+use skep_model::os::{OsRelease, Profile};
 use std::io::Read;
 
 const DOCUMENT_START: &[u8] = br#"{"skep-os-release":"#;

@@ -1,8 +1,8 @@
 //! Ties services to their images. The client and the node both pin through this, so that a stack
 //! has the same specs whichever of them deploys it, and a change of way replaces no task.
 
-use skep_control::model::{Platform, ServiceSpec};
 use skep_images::Digest;
+use skep_model::{Platform, ServiceSpec};
 use skep_types::image::image_in_spec;
 
 /// Gives the image the name that Docker's client writes into a spec, and returns that name.

@@ -1,9 +1,9 @@
 //! The client of the route that deploys a bundle. `bundle deploy`, `skep up`, the dashboard, a
 //! stick, a directory and a card all use it.
 
-use skep_control::model::stack::StackReport;
 use skep_images::Digest;
 use skep_images::bundle::Bundle;
+use skep_model::stack::StackReport;
 use skep_types::bundle::{Cause, DEPLOY_PATH, DeployEvent, DeployRequest, Failure, Step};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, BufReader, Cursor, Read};

@@ -3,10 +3,10 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use skep_control::compose::{NewFile, Specs};
-use skep_control::labels::{self, Scope};
-use skep_control::model::{FileKind, ServiceSpec, is_prefetched};
+use skep_compose::{NewFile, Specs};
 use skep_control::stack;
+use skep_model::labels::{self, Scope};
+use skep_model::{FileKind, ServiceSpec, is_prefetched};
 use skep_types::secret;
 use skep_types::stack::{DEPLOY_BYTES_MAX, Deploy};
 use std::collections::BTreeSet;

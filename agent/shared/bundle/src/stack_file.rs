@@ -7,11 +7,10 @@ use crate::passphrase::Secrets;
 use crate::specs::file_body;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use skep_control::compose::{
-    self, BundleSettings, FILE_BYTES_MAX, File, Loaded, NewFile, Specs, Stack, Surroundings,
-    VariableUses,
+use skep_compose::{
+    BundleSettings, FILE_BYTES_MAX, File, Loaded, NewFile, Specs, Stack, Surroundings, VariableUses,
 };
-use skep_control::model::FileKind;
+use skep_model::FileKind;
 use skep_types::stack::SealedSecrets;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -36,7 +35,7 @@ fn as_text(stack: &[u8]) -> Result<&str, String> {
 impl StackFile {
     /// Refuses a stack that leaves variables to each site.
     pub fn parse(text: &[u8]) -> Result<Self, String> {
-        let open = compose::open_variables(as_text(text)?);
+        let open = skep_compose::open_variables(as_text(text)?);
         if !open.is_empty() {
             return Err(format!(
                 "the bundle leaves {} to each site: give it to \"skep sites release\", or create it \
@@ -49,7 +48,7 @@ impl StackFile {
 
     /// Returns the stack with one site's values.
     pub fn for_site(text: &[u8], values: &BTreeMap<String, String>) -> Result<Self, String> {
-        let filled = compose::fill_site_values(as_text(text)?, values)?;
+        let filled = skep_compose::fill_site_values(as_text(text)?, values)?;
         Self::parse_open(filled.as_bytes())
     }
 
@@ -63,7 +62,7 @@ impl StackFile {
         }
         let file = File {
             name: "the bundle's stack".to_owned(),
-            text: as_text(text)?.to_owned(),
+            text: skep_compose::read_printed(as_text(text)?.to_owned()),
             ..File::default()
         };
         // The stack was resolved at creation, so the local environment must not affect it.
@@ -72,7 +71,7 @@ impl StackFile {
             environment: BTreeMap::new(),
             interpolates: false,
         };
-        let loaded = compose::read(&[file], context)
+        let loaded = skep_compose::read(&[file], context)
             .and_then(|draft| draft.finish(&BTreeMap::new()))
             .map_err(|problem| problem.to_string())?;
         for (name, content) in loaded.stack.secrets.iter().chain(&loaded.stack.configs) {
@@ -241,7 +240,7 @@ pub fn print(stack: &Stack, settings: &BundleSettings, specs: &Specs) -> Result<
     let mut stack = stack.clone();
     for service in stack.services.values_mut() {
         // No node builds, and the arguments of a build may hold a token.
-        service.build = compose::Build::default();
+        service.build = skep_compose::Build::default();
         // Their entries are already merged into the service.
         service.env_file.0.clear();
         service.label_file.0.clear();
@@ -261,7 +260,7 @@ pub fn print(stack: &Stack, settings: &BundleSettings, specs: &Specs) -> Result<
             FileKind::Secret => content.content.clear(),
         }
         content.file.clear();
-        content.environment = compose::Variable::default();
+        content.environment = skep_compose::Variable::default();
     }
     let text = stack.to_bundle_yaml(settings);
     if text.len() > FILE_BYTES_MAX {
@@ -299,7 +298,7 @@ pub fn recorded_uses(text: &[u8]) -> Option<VariableUses> {
 }
 
 /// Inlines a config's content into the stack file. Binary content is base64-encoded.
-fn inline_config(config: &mut compose::Content, bytes: Vec<u8>) {
+fn inline_config(config: &mut skep_compose::Content, bytes: Vec<u8>) {
     config.content = String::from_utf8(bytes).unwrap_or_else(|binary| {
         config.labels.0.insert(BASE64_LABEL.into(), "true".into());
         STANDARD.encode(binary.into_bytes())
@@ -360,7 +359,7 @@ mod tests {
             text: text.to_owned(),
             ..File::default()
         };
-        let draft = compose::read(&[file], context).unwrap();
+        let draft = skep_compose::read(&[file], context).unwrap();
         let read = |path: String| {
             (
                 path.clone(),
@@ -374,9 +373,11 @@ mod tests {
             file.spec.data = content.to_vec();
             file.path = None;
         }
-        let mut settings = BundleSettings::default();
-        settings.stack = Some("shop".into());
-        settings.prune = true;
+        let settings = BundleSettings {
+            stack: Some("shop".into()),
+            prune: true,
+            ..BundleSettings::default()
+        };
         let printed = print(&loaded.stack, &settings, &specs);
         let printed = printed.unwrap_or_else(|e| panic!("{}\n{text}\n{content:?}", e));
         let bundled = StackFile::parse(printed.as_bytes()).unwrap();

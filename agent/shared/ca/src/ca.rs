@@ -21,7 +21,7 @@ use rcgen::{
 };
 use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer};
 use skep_base::error::{Error, Result};
-use skep_control::model::{ClusterId, NodeId, NodeRole};
+use skep_model::{ClusterId, NodeId, NodeRole};
 use std::time::Duration;
 use x509_parser::asn1_rs::Tag;
 

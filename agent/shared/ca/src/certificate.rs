@@ -7,7 +7,7 @@ use super::{base36, node_id};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use skep_base::error::{Error, Result};
-use skep_control::model::{ClusterId, NodeId, NodeRole};
+use skep_model::{ClusterId, NodeId, NodeRole};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 /// Certificates are backdated by this many seconds to allow for clock skew, as in Swarm.
@@ -90,7 +90,7 @@ impl Certificate {
 
     /// Returns the time at which the certificate is due for renewal.
     pub fn renew_at(&self) -> u64 {
-        skep_control::membership::renewal::renew_at(self.signed_at(), self.not_after, self.jitter)
+        renew_at(self.signed_at(), self.not_after, self.jitter)
     }
 }
 
@@ -175,4 +175,24 @@ fn sha256(bytes: &[u8]) -> [u8; 32] {
 
 fn bad_certificate(reason: &str) -> Error {
     Error::invalid(format!("bad certificate: {reason}"))
+}
+
+/// Returns a certificate's renewal time, between one half and two thirds of its validity period.
+/// `jitter` is random, and keeps nodes from renewing together. Times are in seconds since 1970.
+pub fn renew_at(signed_at: u64, not_after: u64, jitter: u8) -> u64 {
+    let lifetime = not_after.saturating_sub(signed_at);
+    let jitter = (lifetime / 6).saturating_mul(u64::from(jitter)) / 256;
+    signed_at + lifetime / 2 + jitter
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_renewal_time_is_between_one_half_and_two_thirds_of_the_lifetime() {
+        assert_eq!(renew_at(100, 700, 0), 400);
+        assert_eq!(renew_at(100, 700, u8::MAX), 499);
+        assert_eq!(renew_at(100, 50, u8::MAX), 100);
+    }
 }

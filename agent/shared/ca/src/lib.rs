@@ -14,7 +14,7 @@ pub use token::JoinToken;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use skep_base::error::{Error, Result};
 use skep_base::provision::FleetKeys;
-use skep_control::model::{ID_LEN, NodeId};
+use skep_model::{ID_LEN, NodeId};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Derives a node ID from a raw public key: the last 25 base-36 digits of its SHA-256, read as a

@@ -3,7 +3,7 @@
 use super::RootCa;
 use super::base36::{self, DIGEST_DIGITS};
 use skep_base::error::{Error, Result};
-use skep_control::model::ID_LEN;
+use skep_model::ID_LEN;
 use std::str::FromStr;
 
 /// A join token. It identifies the CA to trust and authorizes the join.

@@ -14,9 +14,9 @@ use base64::engine::general_purpose::STANDARD;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac;
 use ring::rand::{SecureRandom as _, SystemRandom};
-use skep_control::model::site::{KeyPair, Site};
-use skep_control::sites::{Roster, SERIALS_PER_KEY};
 use skep_images::bundle::{PublicKey, SecretKey};
+use skep_model::site::{KeyPair, Site};
+use skep_site_control::{Roster, SERIALS_PER_KEY};
 use std::ops::Range;
 
 pub(crate) const KEY_BYTES: usize = 32;

@@ -36,8 +36,8 @@ pub use revisions::{
     open_cards, seal_cards,
 };
 
-use skep_control::model::site::Enrolment;
 use skep_images::bundle::PublicKey;
+use skep_model::site::Enrolment;
 
 pub const ORDERS_DIR: &str = "orders";
 pub const BLOBS_DIR: &str = "blobs";
@@ -70,7 +70,7 @@ pub fn parse_enrolment(text: &str) -> Result<Enrolment, String> {
         if enrolment.skep_site != 1 {
             return Err(format!("its format is {}, not 1", enrolment.skep_site));
         }
-        skep_control::sites::check_name(&enrolment.name)?;
+        skep_site_control::check_name(&enrolment.name)?;
         keys::SiteKey::parse(&enrolment.key)?;
         let recovery_key = enrolment.recovery_key.parse::<PublicKey>();
         recovery_key.map_err(|error| error.message)?;

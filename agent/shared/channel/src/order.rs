@@ -8,8 +8,8 @@ use crate::{order_path, pairs};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
-use skep_control::model::site::{Enrolment, KeyPair, Order};
-use skep_control::sites::fingerprint;
+use skep_model::site::{Enrolment, KeyPair, Order};
+use skep_site_control::fingerprint;
 
 /// The largest file of an order, in bytes. Without values and secrets, one has about 2 kB.
 pub const ORDER_BYTES_MAX: usize = 256 << 10;

@@ -11,7 +11,7 @@ use crate::keys::{KEY_BYTES, SiteKey, decode_key, random_bytes};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::{hkdf, hmac};
-use skep_control::model::site::KeyPair;
+use skep_model::site::KeyPair;
 use x25519_dalek::{X25519_BASEPOINT_BYTES, x25519};
 
 fn pair_of(private: [u8; KEY_BYTES]) -> KeyPair {

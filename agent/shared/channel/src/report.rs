@@ -7,8 +7,8 @@ use crate::keys::{KEY_BYTES, Signer, SiteKey, decode_key};
 use crate::{pairs, report_path};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use skep_control::model::site::{Enrolment, KeyPair, Report, Site};
-use skep_control::sites::Member;
+use skep_model::site::{Enrolment, KeyPair, Report, Site};
+use skep_site_control::Member;
 
 /// The largest file of a report, in bytes. A healthy site's has about 500.
 pub const REPORT_BYTES_MAX: usize = 16 << 10;

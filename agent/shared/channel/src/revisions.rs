@@ -14,7 +14,7 @@ use flate2::Compression;
 use flate2::read::DeflateDecoder;
 use flate2::write::DeflateEncoder;
 use serde::{Deserialize, Serialize};
-use skep_control::sites::Roster;
+use skep_site_control::Roster;
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 

@@ -4,9 +4,9 @@ use super::*;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
-use skep_control::model::site::{Deployment, Diagnosis, KeyPair, Order, Report, Site};
-use skep_control::sites::{Roster, SERIALS_PER_KEY, Settings};
 use skep_images::bundle::SecretKey;
+use skep_model::site::{Deployment, Diagnosis, KeyPair, Order, Report, Site};
+use skep_site_control::{Roster, SERIALS_PER_KEY, Settings};
 
 fn channel() -> (Roster, SecretKey) {
     let (recovery, _) = SecretKey::generate().unwrap();
@@ -275,7 +275,7 @@ fn compat_version_2_of_the_files_opens() {
     let roster: Roster = serde_json::from_value(files["roster"].clone()).unwrap();
     let pair: KeyPair = serde_json::from_value(files["pair"].clone()).unwrap();
     assert_eq!(
-        skep_control::sites::fingerprint(&pair.public),
+        skep_site_control::fingerprint(&pair.public),
         file("fingerprint")
     );
     let berlin = record(&roster, file("order").as_bytes(), &pair);

@@ -8,7 +8,7 @@ use crate::flags::{Flags, parse_generic_resources, parse_labels};
 use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, CommandFactory as _, Parser as _};
 use skep_base::error::{Error, Result};
-use skep_images::registry::Registries;
+use skep_registry::Registries;
 use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr};
 

@@ -5,7 +5,7 @@ use clap::{Parser, ValueEnum};
 use serde::{Deserialize, Serialize};
 use skep_base::error::{Error, Result};
 use skep_base::tls::PemFiles;
-use skep_control::model::{DiscreteResource, GenericResource, Labels, NamedResource};
+use skep_model::{DiscreteResource, GenericResource, Labels, NamedResource};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
@@ -209,7 +209,7 @@ pub fn parse_labels(pairs: &[String]) -> Result<Labels> {
 
 /// Parses a positive size in Docker's syntax, such as `2m`.
 fn parse_rate(text: &str) -> Result<u64, String> {
-    let bytes = skep_control::format::units::ram_in_bytes(text)?;
+    let bytes = skep_units::ram_in_bytes(text)?;
     let bytes = u64::try_from(bytes).ok().filter(|bytes| *bytes > 0);
     bytes.ok_or_else(|| format!("invalid rate: '{text}'"))
 }

@@ -3,11 +3,11 @@
 
 use super::hostname::Pattern;
 use skep_base::provision::{MANAGERS, MANAGERS_DEFAULT, check_token_lifetime};
-use skep_control::labels::{AUTOPILOT_LABEL, BUNDLE_KEYS_LABEL, REBALANCE_LABEL};
-use skep_control::model::Labels;
-use skep_control::model::STICKY_LABEL;
-use skep_control::model::access_key::AccessKey;
 use skep_images::bundle::PublicKey;
+use skep_model::Labels;
+use skep_model::STICKY_LABEL;
+use skep_model::access_key::AccessKey;
+use skep_model::labels::{AUTOPILOT_LABEL, BUNDLE_KEYS_LABEL, REBALANCE_LABEL};
 use std::net::{IpAddr, SocketAddr};
 use toml_span::Value;
 use toml_span::value::ValueInner;

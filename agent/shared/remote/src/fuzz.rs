@@ -7,7 +7,7 @@ use crate::trust::verify;
 use rustls::pki_types::CertificateDer;
 use skep_base::resolver::parse_answers;
 use skep_ca::RootCa;
-use skep_control::model::NodeRole;
+use skep_model::NodeRole;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::LazyLock;
 

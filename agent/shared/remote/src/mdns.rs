@@ -3,7 +3,7 @@
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, ResourceRecord, TYPE};
 use skep_base::mdns::parse;
-use skep_control::model::NodeId;
+use skep_model::NodeId;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 /// In place of a cluster, asks for the managers of all swarms. A client cannot name its swarm, which

@@ -5,7 +5,7 @@ use crate::protocol::Greeting;
 use rustls::pki_types::CertificateDer;
 use skep_ca::certificate::{is_ca, parse_x509};
 use skep_ca::{Certificate, parse_pem_certs};
-use skep_control::model::NodeRole;
+use skep_model::NodeRole;
 
 /// Cross-signed certificates that are examined. A swarm keeps half as many.
 const CROSSES_MAX: usize = 32;

@@ -1,9 +1,9 @@
 //! What the routes for backups and restores exchange, beside the backup itself.
 
 use serde::{Deserialize, Serialize};
-use skep_control::engine::Contact;
-use skep_control::model::backup::{BackupLog, DataPlace, HeldCopy, SavedData, SavedVolume};
-use skep_control::model::identity::DataCopy;
+use skep_model::Contact;
+use skep_model::backup::{BackupLog, DataPlace, HeldCopy, SavedData, SavedVolume};
+use skep_model::identity::DataCopy;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// `GET` returns the swarm's state, unencrypted.
@@ -59,7 +59,7 @@ pub const SOURCES_PATH: &str = "/skep/v1/data/sources";
 pub const READ_ONLY_LABEL: &str = "read-only";
 /// What the name of replaced files has between their old name and a number.
 pub const KEPT_INFIX: &str = ".before-restore-";
-pub use skep_control::model::stack::RESTORE_SOURCE;
+pub use skep_model::stack::RESTORE_SOURCE;
 
 /// Maximum size of the JSON list of a backup's volumes.
 pub const VOLUME_LIST_BYTES_MAX: usize = 16 << 20;

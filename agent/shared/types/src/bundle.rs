@@ -2,9 +2,9 @@
 
 use crate::image::ProgressMessage;
 use serde::{Deserialize, Serialize};
-use skep_control::model::TaskId;
-use skep_control::model::stack::StackReport;
 use skep_images::{Descriptor, Digest};
+use skep_model::TaskId;
+use skep_model::stack::StackReport;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Takes a bundle, which a line with [`DeployRequest`] may precede, and returns [`DeployEvent`]s.

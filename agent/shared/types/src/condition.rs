@@ -1,10 +1,10 @@
 //! The routes that list the swarm's conditions, and say where alerts go.
 
 use serde::{Deserialize, Serialize};
-pub use skep_control::health::{
+use skep_model::access_key::Role;
+pub use skep_model::health::{
     AgentWarning, Condition, Kind, ObjectType, Severity, TaskCounts, Topic,
 };
-use skep_control::model::access_key::Role;
 
 /// `GET` returns [`Conditions`]. `counts=1` adds the task counts.
 pub const CONDITIONS_PATH: &str = "/skep/v1/conditions";

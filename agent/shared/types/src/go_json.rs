@@ -1,7 +1,7 @@
 //! Serializes values as Docker's Go structs do: with `omitempty`, and with `null` for nil slices
 //! and maps.
 //!
-//! The types of `skep_control::model` cannot have such serde attributes, because they are also
+//! The types of `skep_model` cannot have such serde attributes, because they are also
 //! stored with postcard, which needs every field. [`Object`] applies the rules to their JSON.
 
 use serde::{Serialize, Serializer};

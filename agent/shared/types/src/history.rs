@@ -3,8 +3,8 @@
 use crate::go_json::is_default;
 use crate::system::Event;
 use serde::{Deserialize, Serialize};
-use skep_control::model::Labels;
-pub use skep_control::view::Witness;
+use skep_model::Labels;
+pub use skep_model::Witness;
 
 /// Takes `since`, `until` and `now`, and returns a [`Timeline`].
 pub const TIMELINE_PATH: &str = "/skep/v1/history";

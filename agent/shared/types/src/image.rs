@@ -5,8 +5,8 @@
 use crate::container::GraphDriver;
 use crate::go_json::{Object, is_default, null_if_empty, sorted};
 use serde::{Deserialize, Serialize, Serializer};
-use skep_control::model::{Config, Labels, WallTime};
 use skep_images::{ContainerDefaults, Descriptor, Digest, Platform};
+use skep_model::{Config, Labels, WallTime};
 
 /// A count or size that the daemon did not compute.
 pub const NOT_COMPUTED: i64 = -1;

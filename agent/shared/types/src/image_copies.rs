@@ -2,7 +2,6 @@
 //! backup.
 
 use serde::{Deserialize, Serialize};
-use skep_control::distribution::needs::NeededImage;
 
 /// `GET` returns the leader's list of [`ImageCopies`].
 pub const COPIES_PATH: &str = "/skep/v1/images/copies";
@@ -33,16 +32,6 @@ pub struct ImageCopies {
 }
 
 impl ImageCopies {
-    pub fn of(image: &NeededImage, architecture: &str) -> Self {
-        Self {
-            image: image.reference.clone(),
-            architecture: architecture.to_owned(),
-            service: image.service.clone(),
-            is_current: image.is_current,
-            ..Self::default()
-        }
-    }
-
     /// Names the image in a message.
     pub fn label(&self) -> String {
         let name = self.image.split('@').next().unwrap_or_default();

@@ -1,6 +1,6 @@
 //! Request and response bodies of the Docker Engine API, shared by the server and the client.
 //!
-//! Specs that the cluster stores, such as `ServiceSpec`, are in `skep_control::model`. The types
+//! Specs that the cluster stores, such as `ServiceSpec`, are in `skep_model`. The types
 //! here wrap them and add what only the API has.
 //!
 //! The client also talks to dockerd and to other versions of skep, so every struct has

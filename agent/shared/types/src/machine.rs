@@ -2,7 +2,7 @@
 
 use crate::system::Event;
 use serde::{Deserialize, Serialize};
-use skep_control::model::WallTime;
+use skep_model::WallTime;
 
 /// `POST` with `time` in nanoseconds since 1970 sets the node's clock, and returns a [`ClockChange`].
 pub const CLOCK_PATH: &str = "/skep/v1/clock";

@@ -1,10 +1,10 @@
 //! Bodies of the `/networks` routes. The body of `POST /networks/create` is
-//! [`skep_control::model::NetworkSpec`].
+//! [`skep_model::NetworkSpec`].
 
 use crate::go_json::{is_default, null_if_empty};
 use serde::{Deserialize, Serialize};
-use skep_control::model::{
-    self, ContainerId, EndpointSettings, Labels, NetworkConfigReference, NetworkId, WallTime,
+use skep_model::{
+    ContainerId, EndpointSettings, Labels, NetworkConfigReference, NetworkId, WallTime,
 };
 use std::collections::BTreeMap;
 
@@ -67,8 +67,8 @@ pub struct IpamConfig {
     pub subnet: String,
 }
 
-impl From<&model::IpamConfig> for IpamConfig {
-    fn from(config: &model::IpamConfig) -> Self {
+impl From<&skep_model::IpamConfig> for IpamConfig {
+    fn from(config: &skep_model::IpamConfig) -> Self {
         Self {
             auxiliary_addresses: config.aux_addresses.clone(),
             gateway: config.gateway.clone(),
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn an_auxiliary_address_without_a_value_is_reported() {
-        let mut config = model::IpamConfig::default();
+        let mut config = skep_model::IpamConfig::default();
         config.aux_addresses.insert("a".into(), String::new());
         let reported = IpamConfig::from(&config);
         assert_eq!(reported.auxiliary_addresses, config.aux_addresses);

@@ -1,8 +1,8 @@
 //! What the routes of the nightly backup exchange, and what the leader tells a night's process.
 
 use serde::{Deserialize, Serialize};
-use skep_control::model::WallTime;
-use skep_control::model::nightly::{Night, Schedule};
+use skep_model::WallTime;
+use skep_model::nightly::{Night, Schedule};
 use std::collections::BTreeSet;
 
 /// `GET` returns a [`ScheduleStatus`]. `POST` takes a [`ScheduleChange`], and returns the same.

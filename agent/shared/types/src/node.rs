@@ -3,7 +3,7 @@
 use crate::go_json::is_default;
 use crate::state;
 use serde::{Deserialize, Serialize};
-use skep_control::model::{self, Availability, Labels, NodeId, NodeRole, Version, WallTime};
+use skep_model::{Availability, Labels, NodeId, NodeRole, Version, WallTime};
 use std::net::IpAddr;
 
 /// A member of the swarm: the response of `GET /nodes/{id}`.
@@ -49,8 +49,8 @@ pub fn role_name(role: NodeRole) -> &'static str {
     }
 }
 
-impl From<&model::NodeSpec> for Spec {
-    fn from(spec: &model::NodeSpec) -> Self {
+impl From<&skep_model::NodeSpec> for Spec {
+    fn from(spec: &skep_model::NodeSpec) -> Self {
         let availability = match spec.availability {
             Availability::Active => "active",
             Availability::Pause => "pause",
@@ -100,9 +100,9 @@ pub struct Description {
     pub tls_info: TlsInfo,
 }
 
-impl From<&model::NodeDescription> for Description {
-    fn from(description: &model::NodeDescription) -> Self {
-        let model::NodeDescription {
+impl From<&skep_model::NodeDescription> for Description {
+    fn from(description: &skep_model::NodeDescription) -> Self {
+        let skep_model::NodeDescription {
             hostname,
             platform,
             resources,
@@ -189,8 +189,8 @@ pub struct GenericResource {
     pub named_resource_spec: Option<NamedResource>,
 }
 
-impl From<&model::GenericResource> for GenericResource {
-    fn from(resource: &model::GenericResource) -> Self {
+impl From<&skep_model::GenericResource> for GenericResource {
+    fn from(resource: &skep_model::GenericResource) -> Self {
         let discrete = resource.discrete_resource_spec.clone();
         let named = resource.named_resource_spec.clone();
         Self {
@@ -238,8 +238,8 @@ pub struct TlsInfo {
     pub trust_root: String,
 }
 
-impl From<&model::TlsDescription> for TlsInfo {
-    fn from(tls: &model::TlsDescription) -> Self {
+impl From<&skep_model::TlsDescription> for TlsInfo {
+    fn from(tls: &skep_model::TlsDescription) -> Self {
         Self {
             cert_issuer_public_key: tls.cert_issuer_public_key.clone(),
             cert_issuer_subject: Some(tls.cert_issuer_subject.clone()),
@@ -320,7 +320,7 @@ mod tests {
 
     #[test]
     fn an_engine_label_without_a_value_is_reported() {
-        let mut description = model::NodeDescription::default();
+        let mut description = skep_model::NodeDescription::default();
         description.engine.labels.insert("a".into(), String::new());
         let reported = Description::from(&description);
         assert_eq!(reported.engine.labels, description.engine.labels);

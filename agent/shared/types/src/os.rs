@@ -1,7 +1,7 @@
 //! The routes and bodies for the boards' own systems: `os ls`, `os apply` and `node shell`.
 
 use serde::{Deserialize, Serialize};
-use skep_control::model::os::{OsInventory, OsRelease};
+use skep_model::os::{OsInventory, OsRelease};
 
 /// `GET` returns a [`BoardSystem`] for each node.
 pub const BOARDS_PATH: &str = "/skep/v1/os";

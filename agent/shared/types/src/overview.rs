@@ -6,7 +6,7 @@ use crate::service::{Port, Service};
 use crate::state;
 use crate::system::Event;
 use serde::{Deserialize, Serialize};
-use skep_control::model::ServiceSpec;
+use skep_model::ServiceSpec;
 
 /// The objects that have changed since the previous line. The stream starts with all objects, and
 /// has at least one line a second unless the leader is overloaded.
@@ -47,7 +47,7 @@ pub struct TaskSummary {
     pub state: state::TaskState,
     pub desired_state: state::TaskState,
     pub message: String,
-    /// See [`skep_control::model::TaskStatus::public_error`].
+    /// See [`skep_model::TaskStatus::public_error`].
     pub err: String,
     /// Whether the task has its service's current spec.
     pub up_to_date: bool,

@@ -1,9 +1,9 @@
 //! The routes of replicated volumes.
 
 use serde::{Deserialize, Serialize};
-use skep_control::model::NodeId;
-use skep_control::model::replication::{RestoreOutcome, RestorePoint};
-use skep_control::model::stack::StackReport;
+use skep_model::NodeId;
+use skep_model::replication::{RestoreOutcome, RestorePoint};
+use skep_model::stack::StackReport;
 use std::collections::BTreeMap;
 
 /// `GET` shows all volumes or `?name=`, and `POST` takes a `VolumeRequest`. Both return a `VolumeReply`.

@@ -31,7 +31,7 @@ pub struct Place {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub here: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub node: Option<skep_control::model::NodeId>,
+    pub node: Option<skep_model::NodeId>,
     /// The container's ID, if the name was a service's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub container: Option<String>,

@@ -1,7 +1,7 @@
 //! Bodies of the `/secrets` and `/configs` routes, which have the same format.
 
 use serde::{Deserialize, Serialize};
-use skep_control::model::{Driver, Labels, Version, WallTime};
+use skep_model::{Driver, Labels, Version, WallTime};
 
 /// A secret or a config: the response of `GET /secrets/{id}` and `GET /configs/{id}`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,7 +5,7 @@
 use crate::go_json::is_default;
 use crate::state;
 use serde::{Deserialize, Serialize};
-use skep_control::model::{JobStatus, PortConfig, ServiceSpec, Version, WallTime};
+use skep_model::{JobStatus, PortConfig, ServiceSpec, Version, WallTime};
 
 /// A service, as listed and inspected.
 ///

@@ -1,7 +1,7 @@
 //! The routes by which a card, an admin or a USB stick reaches a site's leader.
 
 use serde::{Deserialize, Serialize};
-use skep_control::model::site::Blob;
+use skep_model::site::Blob;
 
 /// `POST` takes the text of `site.json`, and `DELETE` ends the swarm's life as a site.
 pub const SITE_PATH: &str = "/skep/v1/site";

@@ -2,10 +2,10 @@
 
 use crate::secret;
 use serde::{Deserialize, Serialize};
-use skep_control::model::replication::WaysBack;
-use skep_control::model::stack::{DeployOptions, RevisionChanges, ServiceProgress, StackHistory};
-use skep_control::model::updates::ImageStatus;
-use skep_control::model::{NetworkSpec, ServiceSpec};
+use skep_model::replication::WaysBack;
+use skep_model::stack::{DeployOptions, RevisionChanges, ServiceProgress, StackHistory};
+use skep_model::updates::ImageStatus;
+use skep_model::{NetworkSpec, ServiceSpec};
 use std::collections::BTreeMap;
 
 /// Maximum size of a [`Deploy`] in JSON, as for every other body.

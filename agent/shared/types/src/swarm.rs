@@ -1,12 +1,11 @@
 //! Bodies of the `/swarm` routes. The body of `POST /swarm/init` is
-//! [`skep_control::request::SwarmInit`].
+//! the engine's `SwarmInit`.
 
 use crate::go_json::is_default;
 use crate::node::TlsInfo;
 use serde::{Deserialize, Serialize};
-use skep_control::model::{
-    self, ClusterId, DispatcherConfig, EncryptionConfig, Labels, OrchestrationConfig, Version,
-    WallTime,
+use skep_model::{
+    ClusterId, DispatcherConfig, EncryptionConfig, Labels, OrchestrationConfig, Version, WallTime,
 };
 
 /// The response of `GET /swarm`, and `Swarm.Cluster` in `GET /info`.
@@ -63,8 +62,8 @@ pub struct Spec {
     pub task_defaults: TaskDefaults,
 }
 
-impl From<&model::ClusterSpec> for Spec {
-    fn from(spec: &model::ClusterSpec) -> Self {
+impl From<&skep_model::ClusterSpec> for Spec {
+    fn from(spec: &skep_model::ClusterSpec) -> Self {
         let ca = &spec.ca_config;
         let raft = &spec.raft;
         let log_driver = spec.task_defaults.log_driver.as_ref();
@@ -128,8 +127,8 @@ pub struct ExternalCa {
     pub url: String,
 }
 
-impl From<&model::ExternalCa> for ExternalCa {
-    fn from(ca: &model::ExternalCa) -> Self {
+impl From<&skep_model::ExternalCa> for ExternalCa {
+    fn from(ca: &skep_model::ExternalCa) -> Self {
         Self {
             ca_cert: ca.ca_cert.clone(),
             options: ca.options.clone(),
@@ -196,12 +195,12 @@ mod tests {
     #[test]
     fn options_without_a_value_are_reported() {
         let options = Labels::from([("a".into(), String::new())]);
-        let mut spec = model::ClusterSpec::default();
+        let mut spec = skep_model::ClusterSpec::default();
         spec.task_defaults
             .log_driver
             .get_or_insert_default()
             .options = options.clone();
-        spec.ca_config.external_cas.push(model::ExternalCa {
+        spec.ca_config.external_cas.push(skep_model::ExternalCa {
             options: options.clone(),
             ..Default::default()
         });

@@ -8,7 +8,7 @@ use crate::state;
 use crate::swarm::Swarm;
 use crate::volume::Volume;
 use serde::{Deserialize, Serialize};
-use skep_control::model::Labels;
+use skep_model::Labels;
 use std::collections::BTreeMap;
 
 /// The response of `GET /version`.

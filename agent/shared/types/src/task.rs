@@ -4,9 +4,7 @@ use crate::go_json::is_default;
 use crate::service::Port;
 use crate::state;
 use serde::{Deserialize, Serialize};
-use skep_control::model::{
-    self, DiscreteResource, Driver, Labels, NamedResource, TaskSpec, Version, WallTime,
-};
+use skep_model::{DiscreteResource, Driver, Labels, NamedResource, TaskSpec, Version, WallTime};
 
 /// A task, as listed and inspected.
 ///
@@ -53,8 +51,8 @@ pub struct GenericResource {
     pub named_resource_spec: Option<NamedResource>,
 }
 
-impl From<&model::GenericResource> for GenericResource {
-    fn from(resource: &model::GenericResource) -> Self {
+impl From<&skep_model::GenericResource> for GenericResource {
+    fn from(resource: &skep_model::GenericResource) -> Self {
         Self {
             discrete_resource_spec: resource.discrete_resource_spec.clone(),
             named_resource_spec: resource.named_resource_spec.clone(),

@@ -1,8 +1,8 @@
 //! A project's timeline: its releases, restore points, backups, failovers and kept files.
 
 use serde::{Deserialize, Serialize};
-use skep_control::model::WallTime;
-use skep_control::model::stack::RevisionStatus;
+use skep_model::WallTime;
+use skep_model::stack::RevisionStatus;
 use std::collections::BTreeSet;
 
 /// The response of `GET /skep/v1/stacks/{name}/timeline`.

@@ -1,7 +1,7 @@
 //! What the leader tells the process that takes one step of an automatic update.
 
 use serde::{Deserialize, Serialize};
-use skep_control::model::updates::UpdateWork;
+use skep_model::updates::UpdateWork;
 
 /// The client's hidden command. It reads an [`UpdateJob`] as one line, prints an `UpdateAnswer`, and
 /// ends early if its standard input does.

@@ -1,7 +1,7 @@
 //! The status of an upgrade of the swarm's agents: the response of `GET /skep/v1/upgrade`.
 
 use serde::{Deserialize, Serialize};
-use skep_control::model::{ReleaseArchive, UpgradeProgress};
+use skep_model::{ReleaseArchive, UpgradeProgress};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

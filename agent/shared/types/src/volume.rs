@@ -2,7 +2,7 @@
 
 use crate::go_json::null_if_empty;
 use serde::{Deserialize, Serialize};
-use skep_control::model::{Labels, WallTime};
+use skep_model::{Labels, WallTime};
 
 /// The response of `GET /volumes/{name}` and `POST /volumes/create`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,7 +5,7 @@
 //! index, and that no read is stale. At the end it checks that no acknowledged entry was lost.
 
 use crate::consensus::*;
-use crate::random::Random;
+use skep_model::random::Random;
 use std::collections::BTreeSet;
 
 /// Exclusive upper bound for message and write latency, in ticks.

@@ -2,7 +2,7 @@
 
 use super::net::SimNetwork;
 use super::*;
-use crate::error::LOCKED;
+use skep_model::error::LOCKED;
 
 const LEAVE_LOCKED: &str = "Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore this message.";
 

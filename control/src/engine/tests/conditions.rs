@@ -5,8 +5,8 @@ use super::*;
 use crate::health::{
     AgentFaults, AlertRequest, FoundCredential, INTERVAL_MS, Monitor, Notifier, Topic,
 };
-use crate::model::os::OsUpdate;
 use crate::request::{OsRequest, UpgradeRequest};
+use skep_model::os::OsUpdate;
 
 /// Time for a change to reach the leader, in ms.
 const GOSSIP_MS: u64 = 1_000;

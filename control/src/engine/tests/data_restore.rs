@@ -3,11 +3,11 @@
 use super::stacks::release;
 use super::*;
 use crate::health::{AlertRequest, AlertSettings, Kind, Monitor};
-use crate::model::access_key::{AccessKey, AccessRequest, Role};
-use crate::model::backup::SavedVolume;
-use crate::model::data_restore::*;
-use crate::model::stack::{BundlePassphrase, StackRequest};
 use crate::request::saved_settings;
+use skep_model::access_key::{AccessKey, AccessRequest, Role};
+use skep_model::backup::SavedVolume;
+use skep_model::data_restore::*;
+use skep_model::stack::{BundlePassphrase, StackRequest};
 
 const SERVICES: [&str; 3] = ["shop_web", "reader", "global"];
 

@@ -375,7 +375,7 @@ fn a_leader_that_is_cut_off_bases_no_refusal_on_its_state() {
         assert_eq!(net.request(request.clone()).unwrap_err().kind, kind);
         net.isolate(old);
         let error = net.request_at(old, request).unwrap_err();
-        assert_eq!(error.message, crate::error::NO_LEADER);
+        assert_eq!(error.message, skep_model::error::NO_LEADER);
     }
 }
 

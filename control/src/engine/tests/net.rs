@@ -611,7 +611,7 @@ impl SimNetwork {
 
 impl SimNetwork {
     /// Returns a node's entry in the leader's cluster state.
-    pub(super) fn stored_node(&mut self, number: usize) -> crate::model::Node {
+    pub(super) fn stored_node(&mut self, number: usize) -> skep_model::Node {
         let leader = self.leader();
         let view = self.node(leader).engine.view();
         view.state().node(&id(number)).unwrap().clone()

@@ -2,7 +2,7 @@
 
 use super::net::SimNetwork;
 use super::*;
-use crate::model::stack::ServicePhase;
+use skep_model::stack::ServicePhase;
 
 /// Makes a service a member of the project `shop`.
 fn member(spec: &mut ServiceSpec) {

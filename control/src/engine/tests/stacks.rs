@@ -1,7 +1,7 @@
 //! The leader's verdict on a stack's rollout, and the cases that the simulation does not reach.
 
 use super::*;
-use crate::model::stack::{RevisionStatus::*, *};
+use skep_model::stack::{RevisionStatus::*, *};
 
 pub(super) fn release(image: &str) -> StackDeploy {
     let mut spec = ServiceSpec {

@@ -4,9 +4,9 @@
 use super::verdicts::{Containers, guarded};
 use super::*;
 use crate::health::Monitor;
-use crate::model::site::{Site, Stage};
-use crate::model::stack::RevisionStatus::{Deployed, Failed};
-use crate::model::stack::{ServiceAction, StackDeploy, StackHistory, StackRequest};
+use skep_model::site::{Site, Stage};
+use skep_model::stack::RevisionStatus::{Deployed, Failed};
+use skep_model::stack::{ServiceAction, StackDeploy, StackHistory, StackRequest};
 
 /// A service's name, its image, and what it depends on.
 type Row<'a> = (&'a str, &'a str, &'a str);

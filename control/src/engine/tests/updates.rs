@@ -4,11 +4,11 @@
 use super::verdicts::Containers;
 use super::*;
 use crate::health::{Condition, Kind, Monitor};
-use crate::model::data_restore::{DataRestore, Handover, RestoreOrder, StepAnswer};
-use crate::model::nightly::{Night, NightlyBackup, NightlyRequest, Schedule};
-use crate::model::stack::{StackDeploy, StackRequest};
-use crate::model::updates::*;
 use crate::updates::{Pace, StepKind, statuses};
+use skep_model::data_restore::{DataRestore, Handover, RestoreOrder, StepAnswer};
+use skep_model::nightly::{Night, NightlyBackup, NightlyRequest, Schedule};
+use skep_model::stack::{StackDeploy, StackRequest};
+use skep_model::updates::*;
 
 const GOOD: &str = "good";
 const CRASHES_AT_ONCE: &str = "crash-after-1";

@@ -2,8 +2,8 @@
 
 use super::stacks::release;
 use super::*;
-use crate::model::stack::RevisionStatus::{Deployed, Deploying, Failed};
-use crate::model::stack::{ReleaseNumber, ServicePhase, StackDeploy, StackRequest};
+use skep_model::stack::RevisionStatus::{Deployed, Deploying, Failed};
+use skep_model::stack::{ReleaseNumber, ServicePhase, StackDeploy, StackRequest};
 
 /// Runs one node's containers. An image's name, or its digest if it has one, says what its container does.
 #[derive(Default)]

@@ -181,7 +181,7 @@ fn the_backup_of_an_open_fleet_is_restored_closed() {
     let mut net = SimNetwork::open(1, 2, &[1]);
     net.create_on_worker("edge_proxy", proxy);
     let backup = backup_of(net.node(1));
-    let random = &mut crate::random::Random::new([0; 32]);
+    let random = &mut skep_model::random::Random::new([0; 32]);
     let restored = restore_on(9, &backup).into_state(&description(), WallTime(1), random);
     assert!(restored.unwrap().0.restricts_workers());
     net.power_off(1);

@@ -607,7 +607,7 @@ fn listeners_decode_both_alone_and_with_the_body() {
         )
     };
     assert!(sign(&body).listeners().is_empty());
-    let sshd = crate::model::Listener {
+    let sshd = skep_model::Listener {
         protocol: "tcp".into(),
         port: 22,
         process: "sshd".into(),

@@ -2,9 +2,9 @@
 //! stalls.
 
 use crate::gossip::{Body, Endpoint, Gossip, Keys};
-use crate::model::*;
-use crate::random::Random;
 use crate::wire::{Contact, DATAGRAM_MAX};
+use skep_model::random::Random;
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 

@@ -2,8 +2,8 @@
 //!
 //! The leader's wall clock is the time source. While that clock is implausible, jobs wait.
 
-use crate::calendar::{CronSchedule, IMPLAUSIBLE_AHEAD_SECS, NextRun, trusted_time};
 use crate::plan::*;
+use skep_model::calendar::{CronSchedule, IMPLAUSIBLE_AHEAD_SECS, NextRun, trusted_time};
 
 /// Maximum interval between checks of the wall clock, in milliseconds. A clock step delays a run by
 /// at most this long.

@@ -4,10 +4,10 @@
 //! Invariant: dependencies never block recovery or a move. A rollback waits only for a project's
 //! steps, and not even for those while a site tries to regain its channel.
 
-use crate::calendar::is_scheduled;
-use crate::model::site::{Site, Stage};
 use crate::plan::*;
 use crate::state::dependencies::{find, has_started};
+use skep_model::calendar::is_scheduled;
+use skep_model::site::{Site, Stage};
 
 /// Returns a message that names the first unmet dependency, if the service must wait.
 pub(crate) fn wait_reason(input: PlanInput<'_>, service: &Service) -> Option<String> {

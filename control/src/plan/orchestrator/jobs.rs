@@ -6,10 +6,10 @@
 //! next run.
 
 use super::{SlotKey, Slots, initial_desired, plan_global};
-use crate::calendar::{CronSchedule, is_scheduled};
 use crate::limits::SwarmLimits;
 use crate::plan::scheduler::node_usage::is_refused;
 use crate::plan::*;
+use skep_model::calendar::{CronSchedule, is_scheduled};
 
 /// Runs that a scheduled job keeps, the current one included, if the task history is unlimited.
 const RUNS_MAX: usize = ATTEMPTS_MAX;

@@ -6,11 +6,11 @@
 //! A task with a local volume never moves.
 
 use super::{SlotKey, Slots};
-use crate::labels::REBALANCE_LABEL;
 use crate::plan::scheduler::filter::Requirement;
 use crate::plan::scheduler::node_usage::NodeLoads;
 use crate::plan::scheduler::rank::Ranking;
 use crate::plan::*;
+use skep_model::labels::REBALANCE_LABEL;
 
 /// Rebalancing pauses while this many replacements are in flight in the cluster, for any reason.
 const MOVES_MAX: usize = 4;

@@ -505,7 +505,7 @@ fn apply_failure_action(
 
 /// Records that no user ordered the rollback that begins now, and removes outdated records.
 fn mark_as_automatic(pass: &mut PlanPass<'_>, id: &ServiceId) {
-    use crate::model::health::AutomaticRollback;
+    use skep_model::health::AutomaticRollback;
     let state = pass.input.state;
     let changes = &mut pass.plan.changes;
     for (other, _) in state.records::<AutomaticRollback>() {

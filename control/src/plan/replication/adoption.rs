@@ -2,8 +2,8 @@
 //! volumes where they are, and the project's directories that it has bound.
 
 use super::*;
-use crate::model::replication::{ADOPT_LABEL, is_adopted, replicate_options};
 use crate::volumes::data::ServiceData;
+use skep_model::replication::{ADOPT_LABEL, is_adopted, replicate_options};
 
 impl PlanInput<'_> {
     /// Returns true if the task writes to a directory that is to be copied into a volume.

@@ -81,7 +81,7 @@ pub(super) fn is_needed(input: PlanInput<'_>, name: &str) -> bool {
     !has_local
         && services.flat_map(|it| group::users(state, it)).any(|user| {
             let prefix = kept_volume_prefix(&user.service.spec.name, user.next.slot);
-            let keeps = crate::model::replication::keeps_volumes(&user.service.spec.labels);
+            let keeps = skep_model::replication::keeps_volumes(&user.service.spec.labels);
             keeps && name.starts_with(&prefix)
                 || volumes::mounted(state, &user.next).any(|(_, volume)| volume.name == name)
         })
@@ -142,7 +142,7 @@ pub(super) fn first_record(
 fn replication_is_possible(pass: &PlanPass<'_>, name: &str) -> Result<(), String> {
     let input = pass.input;
     let state = pass.input.state;
-    crate::model::replication::check_name(name)?;
+    skep_model::replication::check_name(name)?;
     if state.records::<ReplicatedVolume>().count() + pass.replicated.len() >= VOLUMES_MAX {
         return Err(format!(
             "the limit \"replicated volumes\" is {VOLUMES_MAX}: remove one before adding {name}"

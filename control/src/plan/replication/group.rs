@@ -2,9 +2,9 @@
 
 use super::grouping::{Keys, Use};
 use super::*;
-use crate::error::ApiError;
-use crate::model::replication::replicate_options;
 use crate::state::kept_access::KeptAccess;
+use skep_model::error::ApiError;
+use skep_model::replication::replicate_options;
 
 /// A service that mounts a volume of the group.
 #[derive(Clone)]

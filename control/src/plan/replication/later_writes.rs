@@ -1,8 +1,8 @@
 //! Records each failover, and follows what becomes of the writes that it has left behind.
 
 use super::*;
-use crate::error::ApiError;
-use crate::model::replication::{Failover, LaterWrites, PointLabel, diverged_from};
+use skep_model::error::ApiError;
+use skep_model::replication::{Failover, LaterWrites, PointLabel, diverged_from};
 
 /// How long a returned node must have reported no later writes, in milliseconds. It reports its
 /// copies and its local volumes apart.

@@ -19,12 +19,12 @@ mod status;
 pub(super) mod tasks;
 
 use super::*;
-use crate::model::replication::{
+use group::Group;
+use skep_model::replication::{
     Adoption, CopyReport, Epoch, FailoverLog, Fault, LinkReport, Move, Options, Origin, PointOrder,
     PointPolicy, Position, Promotion, ReleaseLog, ReplicatedVolume, StorageNotes, Synced,
     VolumeNotes, lag_text,
 };
-use group::Group;
 
 /// What the planner remembers between passes.
 #[derive(Debug, Default)]

@@ -5,8 +5,8 @@
 //! task starts unless the services and all volumes are of one revision.
 
 use super::*;
-use crate::error::ApiError;
-use crate::model::replication::{
+use skep_model::error::ApiError;
+use skep_model::replication::{
     OrderProgress, OrderStage, PointLabel, RestoreOutcome, RestoreRequest,
 };
 

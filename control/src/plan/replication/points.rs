@@ -4,11 +4,11 @@
 //! planner notices it in the state, so it does not matter which client has made it.
 
 use super::*;
-use crate::error::ApiError;
-use crate::model::replication::{
+use skep_model::error::ApiError;
+use skep_model::replication::{
     Handover, KEEP_OPTION, PointLabel, ReleaseAttempt, ReleaseStep, RunningRelease, parse_keep,
 };
-use crate::model::stack::{RevisionStatus, StackHistory};
+use skep_model::stack::{RevisionStatus, StackHistory};
 
 /// Adds the changes of the group's policies, and of a new order, to the pass.
 pub(super) fn review(pass: &mut PlanPass<'_>, group: &Group<'_>) -> Result<(), ApiError> {

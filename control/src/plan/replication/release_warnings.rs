@@ -2,8 +2,8 @@
 //! reply to the deploy has these, so the owner reads them before any task changes.
 
 use super::*;
-use crate::model::replication::{keeps_volumes, replicate_options};
-use crate::model::stack::{ServiceAction, StackDeploy, StackReport};
+use skep_model::replication::{keeps_volumes, replicate_options};
+use skep_model::stack::{ServiceAction, StackDeploy, StackReport};
 
 /// What a release lacks of a restore point on another node.
 enum Shortfall {

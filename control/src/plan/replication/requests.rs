@@ -1,8 +1,8 @@
 //! Validates a client's request about replicated volumes, by the planner's own rules.
 
 use super::*;
-use crate::error::ApiError;
-use crate::model::replication::{
+use skep_model::error::ApiError;
+use skep_model::replication::{
     KEEP_MS_DEFAULT, KEEP_OPTION, VolumeReply, VolumeRequest, VolumeStatus, diverged_from,
     parse_keep,
 };

@@ -1,7 +1,7 @@
 //! Shows a volume's copies, and says what is wrong with them.
 
 use super::*;
-use crate::model::replication::{
+use skep_model::replication::{
     CopyState, CopyStatus, VolumeStatus, diverged_from, diverged_remedy,
 };
 

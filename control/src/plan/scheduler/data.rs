@@ -129,7 +129,7 @@ fn imported_kept_volume(
     task: &Assignment,
 ) -> Option<NodeId> {
     let state = input.state;
-    if !crate::model::replication::keeps_volumes(&service.spec.labels)
+    if !skep_model::replication::keeps_volumes(&service.spec.labels)
         || volumes::kept_volumes(state, service, task.slot)
             .next()
             .is_some()

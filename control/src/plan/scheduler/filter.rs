@@ -1,7 +1,7 @@
 //! A task's node requirements, and swarmkit's messages for nodes that do not meet them.
 
-use crate::model::constraint::{Eligibility, Spread};
 use crate::plan::*;
+use skep_model::constraint::{Eligibility, Spread};
 
 /// The node requirements of one revision's tasks.
 #[derive(Debug, Default)]

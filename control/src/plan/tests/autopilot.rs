@@ -144,7 +144,7 @@ fn a_site_does_not_stay_with_two_managers() {
     ] {
         let mut sim = autopilot_cluster(nodes, managers, "3");
         if is_site {
-            let site = crate::model::site::Site::default();
+            let site = skep_model::site::Site::default();
             let change = sim.state.put_record("", &site).unwrap();
             sim.apply(change.into_iter().collect());
         }

@@ -31,8 +31,8 @@ fn tasks_of_a_down_node_are_replaced_at_once() {
 
 #[test]
 fn a_group_has_one_wait_whichever_service_of_its_stack_has_the_label() {
-    use crate::model::replication::{REPLICATE_LABEL, ReplicatedVolume};
     use crate::state::fencing::{delay_ms, group_wait_ms};
+    use skep_model::replication::{REPLICATE_LABEL, ReplicatedVolume};
     // `db` and `cache` have volumes of one group, and `web` has none.
     for (labels, seconds) in [
         (["", "", ""], 120),

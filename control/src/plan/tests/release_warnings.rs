@@ -1,7 +1,7 @@
 //! Tests of the warning that a release gets no restore point.
 
 use super::*;
-use crate::model::replication::{Adoption, Origin, Position, REPLICATE_LABEL, ReplicatedVolume};
+use skep_model::replication::{Adoption, Origin, Position, REPLICATE_LABEL, ReplicatedVolume};
 
 #[test]
 fn a_release_lacks_a_point_while_the_primary_of_existing_data_is_being_made() {

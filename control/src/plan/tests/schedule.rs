@@ -1,7 +1,7 @@
 //! Tests of node selection and pending reasons, adapted from swarmkit's scheduler tests.
 
 use super::*;
-use crate::model::constraint::Eligibility;
+use skep_model::constraint::Eligibility;
 
 #[test]
 fn what_does_not_fit_waits_and_says_why() {

@@ -1,7 +1,7 @@
 //! Tests of stopped tasks whose node has never reported to the present leader.
 
 use super::*;
-use crate::model::replication::{CopyReport, Mark, REPLICATE_LABEL, ReplicatedVolume};
+use skep_model::replication::{CopyReport, Mark, REPLICATE_LABEL, ReplicatedVolume};
 
 fn mount(kind: &str, source: &str) -> Vec<Mount> {
     vec![Mount {

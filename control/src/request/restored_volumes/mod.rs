@@ -13,10 +13,10 @@ mod replicated;
 mod tests;
 
 use super::*;
-use crate::model::backup::{SavedVolume, Survivor, VolumePlan};
-use crate::model::replication::ReplicatedVolume;
 use crate::volumes::{self, VolumeRecord};
 use crate::wire::Contact;
+use skep_model::backup::{SavedVolume, Survivor, VolumePlan};
+use skep_model::replication::ReplicatedVolume;
 
 /// What the agent knows of the volumes when it restores a backup.
 pub struct VolumeRestore<'a> {

@@ -1,8 +1,8 @@
 //! Decides on the replicated volumes of a backup. Those of one group go to one node.
 
 use super::*;
-use crate::model::backup::HeldCopy;
-use crate::model::replication::{Origin, Position};
+use skep_model::backup::HeldCopy;
+use skep_model::replication::{Origin, Position};
 
 struct Member<'a> {
     number: usize,

@@ -1,10 +1,10 @@
 //! Restores volumes on the node `new`. The backup's swarm has the nodes `a` and `b`.
 
 use super::*;
-use crate::model::backup::HeldCopy;
-use crate::model::replication::{Epoch, Holdings, Mark, Origin, Position, Step};
 use crate::state::Backup;
 use crate::volumes::User;
+use skep_model::backup::HeldCopy;
+use skep_model::replication::{Epoch, Holdings, Mark, Origin, Position, Step};
 
 const EPOCH: Epoch = Epoch {
     volume: 7,

@@ -4,7 +4,7 @@
 //! A first start may be slow, and stopping it may leave its data half written.
 
 use super::{Moment, Run};
-use crate::model::{
+use skep_model::{
     FIRST_CHECK_MS, Health, Millis, NEVER_HEALTHY_ERROR, TaskState, UNHEALTHY_ERROR, is_compose,
 };
 

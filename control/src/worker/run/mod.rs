@@ -19,7 +19,7 @@ use super::order::Turn;
 use super::start_timeout::{START_TIMEOUT_ERROR, StartTimer};
 use super::{NodeRecord, Observation, Step, TaskRun, restart};
 use crate::catalog::reload::RenderStatus;
-use crate::model::*;
+use skep_model::*;
 use std::collections::BTreeSet;
 use stop::StopState;
 

@@ -16,7 +16,7 @@ use crate::replay;
 use crate::single_node::random_spec;
 use promises::{VOLUME_USERS, expect};
 use skep_control::engine::{Input, Request};
-use skep_control::model::*;
+use skep_model::*;
 
 const SERVICES: [&str; 5] = ["db", "backup", "web", "agent", "migrate"];
 /// Number of commands and faults in a run.

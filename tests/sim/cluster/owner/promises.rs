@@ -7,8 +7,8 @@ use crate::cluster::rollouts::latest_view;
 use crate::cluster::safety::Slot;
 use crate::executor::{Container, Phase};
 use skep_control::engine::{Step, View};
-use skep_control::model::*;
 use skep_control::worker::Observation;
+use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How long after an outage or a drain a node may still lose tasks because of it, in ms.

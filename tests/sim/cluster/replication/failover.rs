@@ -147,7 +147,7 @@ fn a_replica_takes_over_only_as_the_options_allow() {
 
 #[test]
 fn a_failover_is_open_until_it_is_dismissed_or_its_board_returns_and_a_move_is_none() {
-    use skep_control::model::replication::FailoverLog;
+    use skep_model::replication::FailoverLog;
     let open = |site: &Site| -> Vec<bool> {
         let views = (0..NODES).filter_map(|node| site.cluster.view_of(node));
         let newest = views.max_by_key(|view| view.state().version()).unwrap();

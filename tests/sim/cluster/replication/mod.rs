@@ -17,8 +17,8 @@ use super::operators::Subject;
 use super::wifi::cluster_with_service;
 use crate::single_node::random_spec;
 use skep_control::engine::{Input, Request};
-use skep_control::model::replication::*;
-use skep_control::model::{
+use skep_model::replication::*;
+use skep_model::{
     Availability, COMPOSE_LABEL, Driver, FENCE_LEASE_MS, Mount, RESCHEDULE_LABEL, STACK_LABEL,
     ServiceSpec, VolumeInventory, VolumeOptions, WallTime,
 };

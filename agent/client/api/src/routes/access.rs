@@ -1,7 +1,7 @@
 //! The routes of the keys with which other computers reach the swarm.
 
 use crate::{Client, Query, RequestResult, percent_encode};
-use skep_control::model::access_key::AccessKey;
+use skep_model::access_key::AccessKey;
 
 const PATH: &str = "/skep/v1/access";
 

@@ -2,10 +2,10 @@
 
 use crate::{Client, Query, RequestBody, RequestResult, Response, WholeTar};
 use hyper::Method;
-use skep_control::model::NodeId;
-use skep_control::model::backup::{CompleteBackup, SavedVolume};
-use skep_control::model::data_restore::{DataRestore, Handover};
-use skep_control::model::identity::DataCopy;
+use skep_model::NodeId;
+use skep_model::backup::{CompleteBackup, SavedVolume};
+use skep_model::data_restore::{DataRestore, Handover};
+use skep_model::identity::DataCopy;
 use skep_types::backup::{
     BACKUP_PATH, BackupAge, DATA_PATH, DATA_RESTORE_PATH, DataPlaces, FoundSource, INVENTORY_PATH,
     Inventory, LATEST_PATH, RECORDING_PATH, REPLACE_BEGIN_PATH, REPLACE_CANCEL_PATH,

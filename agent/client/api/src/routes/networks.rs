@@ -4,7 +4,7 @@ use crate::filters::Filters;
 use crate::{Client, Query, RequestResult, percent_encode};
 use serde::Serialize;
 use serde::de::IgnoredAny;
-use skep_control::model::EndpointSettings;
+use skep_model::EndpointSettings;
 use skep_types::network::{
     ConnectRequest, CreateResponse, DisconnectRequest, Network, PruneResponse,
 };

@@ -1,7 +1,7 @@
 //! The routes of replicated volumes and their restore points.
 
 use crate::{Client, Query, RequestResult};
-use skep_control::model::replication::{VolumeReply, VolumeRequest, VolumeStatus};
+use skep_model::replication::{VolumeReply, VolumeRequest, VolumeStatus};
 use skep_types::replication::{
     PATH, POINTS_PATH, PointCheck, PointList, RESTORE_PATH, Restore, RestoreStatus, Restoring,
     SYNC_PATH, SyncResponse, VERIFY_POINTS_PATH,

@@ -4,7 +4,7 @@ use crate::filters::Filters;
 use crate::{Client, Query, RequestResult, percent_encode};
 use serde::Serialize;
 use serde::de::IgnoredAny;
-use skep_control::model::FileKind;
+use skep_model::FileKind;
 use skep_types::secret::{CreateResponse, Secret};
 
 fn path(kind: FileKind, name: &str) -> String {

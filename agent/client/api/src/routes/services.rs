@@ -5,7 +5,7 @@ use crate::{Client, Query, RequestBody, RequestResult, percent_encode, stale_ver
 use hyper::Method;
 use serde::{Serialize, de::DeserializeOwned};
 use skep_bundle::pin;
-use skep_control::model::ServiceSpec;
+use skep_model::ServiceSpec;
 use skep_types::service::{CreateResponse, Service, UpdateResponse};
 use skep_types::task::Task;
 
@@ -153,7 +153,7 @@ fn retry_while_unchanged<S: PartialEq, T>(
 mod tests {
     use super::*;
     use crate::RequestError;
-    use skep_control::model::{JobStatus, Version};
+    use skep_model::{JobStatus, Version};
 
     const STALE: &str = "update out of sequence";
 

@@ -1,9 +1,9 @@
 //! The routes of whole stacks, which Docker lacks.
 
 use crate::{Client, Query, RequestResult, percent_encode};
-use skep_control::model::project_files::ProjectFiles;
-use skep_control::model::stack::StackReport;
-use skep_control::model::updates::ImageStatus;
+use skep_model::project_files::ProjectFiles;
+use skep_model::stack::StackReport;
+use skep_model::updates::ImageStatus;
 use skep_types::bundle::{DirectoryIdentity, StackImage};
 use skep_types::stack::{Deploy, Stack};
 use skep_types::timeline::Timeline;

@@ -4,7 +4,7 @@ use crate::document::Document;
 use crate::filters::Filters;
 use crate::{Client, Query, RequestResult, Response};
 use serde::Serialize;
-use skep_control::format::json::Value;
+use skep_templates::json::Value;
 use skep_types::system::{AuthResponse, DiskUsage, Info, Version};
 
 #[derive(Clone, Default)]

@@ -2,7 +2,7 @@
 
 use crate::{Client, Query, RequestBody, RequestResult};
 use hyper::Method;
-use skep_control::model::UpgradeSpec;
+use skep_model::UpgradeSpec;
 use skep_types::os::UPDATE_PATH;
 use skep_types::upgrade::UpgradeStatus;
 use std::io::Read;

@@ -1,7 +1,7 @@
 //! The examples and the list of labels at the end of a command's help and man page.
 
 use super::command::Command;
-use skep_control::labels::{self, Label, Scope};
+use skep_model::labels::{self, Label, Scope};
 
 /// One command line each. A test parses them with the commands' own flag tables.
 pub(crate) const EXAMPLES: &str = "\

@@ -10,11 +10,11 @@ use skep_console::term;
 use skep_console::text::printable;
 use skep_console::time::{self, Timestamp};
 use skep_console::units::human_size;
-use skep_control::format::shell_word;
 use skep_data::backup::BackupOptions;
 use skep_data::contents::{self, decode, incomplete};
 use skep_data::omissions;
 use skep_data::restore::{RestoreOptions, Restored};
+use skep_units::shell_word;
 
 /// The default and the maximum of `--max-pause`. A recording uses no longer pause.
 const PAUSE_MS_DEFAULT: i64 = 5_000;

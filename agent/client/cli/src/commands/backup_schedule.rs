@@ -6,8 +6,8 @@ use skep_backup::destination::retention;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::text::printable;
 use skep_console::time::Timestamp;
-use skep_control::model::nightly::{Night, is_url};
 use skep_data::nightly::schedule;
+use skep_model::nightly::{Night, is_url};
 
 pub(super) const COMMANDS: &[Command] = &[Command::new(
     &["backup schedule"],

@@ -12,9 +12,9 @@ use skep_client::filters::Filters;
 use skep_client::host::Host;
 use skep_client::routes::containers::ListOptions;
 use skep_client::{Client, RequestResult, context};
+use skep_compose::NAMESPACE_LABEL;
 use skep_console::exit::{self, CliResult, Exit};
-use skep_control::compose::NAMESPACE_LABEL;
-use skep_control::model::FileKind;
+use skep_model::FileKind;
 
 /// The hidden command that the scripts call.
 pub(crate) const COMPLETE_COMMAND: &str = "__complete";

@@ -6,7 +6,7 @@ use skep_console::exit::{self, CliResult, Exit};
 use skep_console::files;
 use skep_console::prompt;
 use skep_console::term;
-use skep_images::registry::Login;
+use skep_registry::Login;
 use std::io::{self, Write as _};
 
 /// Maximum size of a password read from standard input.

@@ -1,8 +1,8 @@
 //! The `network` commands, for both local and swarm networks.
 
 use skep_client::Answer as _;
-use skep_control::labels::Scope;
-use skep_control::model::{
+use skep_model::labels::Scope;
+use skep_model::{
     EndpointIpamConfig, EndpointSettings, Ipam, Labels, NetworkConfigReference, NetworkSpec,
 };
 use skep_types::network::Network;
@@ -18,7 +18,7 @@ use skep_console::format::{Listing, Row};
 use skep_console::prompt;
 use skep_console::time::Timestamp;
 use skep_console::units::natural_key;
-use skep_control::format::json::Value;
+use skep_templates::json::Value;
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::new(

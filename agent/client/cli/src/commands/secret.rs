@@ -13,9 +13,9 @@ use skep_console::files;
 use skep_console::format::{Listing, Row};
 use skep_console::time::Timestamp;
 use skep_console::units::{self, natural_key};
-use skep_control::format::json::Value;
-use skep_control::labels::Scope;
-use skep_control::model::{Driver, FileKind, WallTime};
+use skep_model::labels::Scope;
+use skep_model::{Driver, FileKind, WallTime};
+use skep_templates::json::Value;
 use skep_types::secret::{Secret, Spec};
 
 /// Maximum bytes read. This exceeds the swarm's limit, so that the swarm reports oversized data.

@@ -3,8 +3,8 @@
 
 use skep_client::Answer as _;
 use skep_client::Client;
-use skep_control::labels::Scope;
-use skep_control::model::replication::DRIVER;
+use skep_model::labels::Scope;
+use skep_model::replication::DRIVER;
 use skep_types::volume::{CreateRequest, Location};
 
 use crate::args::command::{Arity, Command, Invocation};
@@ -19,7 +19,7 @@ use skep_console::exit::{self, CliResult, Exit};
 use skep_console::text::printable;
 use skep_console::units::natural_key;
 use skep_console::{prompt, table};
-use skep_control::format::json::Value;
+use skep_templates::json::Value;
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::new(

@@ -5,9 +5,9 @@ use skep_console::exit::{self, CliResult, Exit};
 use skep_console::format::{Listing, Row};
 use skep_console::prompt;
 use skep_console::units::human_size;
-use skep_control::format::json::Value;
-use skep_control::model::replication::{CopyStatus, VolumeStatus, duration, lag_text};
 use skep_data::copies::{self, progress};
+use skep_model::replication::{CopyStatus, VolumeStatus, duration, lag_text};
+use skep_templates::json::Value;
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::new(

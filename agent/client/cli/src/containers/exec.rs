@@ -1,6 +1,6 @@
 //! Runs a command in a running container.
 
-use skep_control::model::Argv;
+use skep_model::Argv;
 use skep_types::container::{ExecCreateRequest, ExecStartRequest, IdResponse};
 
 use super::attach::{

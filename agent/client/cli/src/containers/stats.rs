@@ -14,7 +14,7 @@ use skep_console::exit::{self, CliResult, Exit};
 use skep_console::format::{Listing, Row, short_id};
 use skep_console::term;
 use skep_console::units;
-use skep_control::format::json::Value;
+use skep_templates::json::Value;
 
 pub(crate) struct StatsOptions {
     /// Empty for the containers that the daemon lists.

@@ -5,7 +5,7 @@ use super::findings::{Findings, Severity};
 use super::nodes::check_silence;
 use super::{backup, rollouts};
 use skep_client::Client;
-use skep_control::model::WORKER_ACCESS_LABEL;
+use skep_model::WORKER_ACCESS_LABEL;
 use skep_types::node::Node;
 use skep_types::state::NodeRole;
 use skep_types::system::SwarmInfo;

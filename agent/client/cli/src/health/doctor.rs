@@ -43,7 +43,7 @@ pub(crate) fn diagnose(client: &Client) -> Findings {
                 host.to_string()
             };
             findings.add(Severity::Pass, "agent", &format!("{version} at {place}"));
-            let warnings = agent::warnings(&info);
+            let warnings = agent::warnings(info);
             is_disk_reported = agent::check(&mut findings, &warnings);
             match crate::render::clock::describe_skew() {
                 Some(skew) if !is_local => findings.add(Severity::Warning, "clock", &skew),

@@ -2,7 +2,7 @@
 
 use super::findings::{Findings, Severity};
 use super::first_items;
-use skep_control::model::{CLOCK_LABEL, CLOCK_UNSET};
+use skep_model::{CLOCK_LABEL, CLOCK_UNSET};
 use skep_types::condition::Kind;
 use skep_types::node::Node;
 use skep_types::state::{NodeRole, NodeState, Reachability};

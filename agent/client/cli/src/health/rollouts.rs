@@ -4,7 +4,7 @@ use super::findings::{Findings, Severity};
 use skep_client::Answer as _;
 use skep_client::Client;
 use skep_client::routes::upgrades::NodeRollout;
-use skep_control::model::{UpgradeProgress, clean_name};
+use skep_model::{UpgradeProgress, clean_name};
 use skep_types::upgrade::{UpgradeState, UpgradeStatus};
 
 struct Subject {

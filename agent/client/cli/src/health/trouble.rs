@@ -58,7 +58,7 @@ mod tests {
     use super::*;
     use serde_json::json;
     use skep_client::scripted::{Fault, Reply, Request, Script, ScriptedNode};
-    use skep_control::model::UpgradeProgress;
+    use skep_model::UpgradeProgress;
     use skep_types::upgrade::UpgradeState;
 
     /// A leader with a halted upgrade, a board in its turn of an OS update, and no backup.

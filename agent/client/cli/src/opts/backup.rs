@@ -3,9 +3,9 @@
 use crate::args::flags::Flags;
 use crate::opts::passphrase;
 use skep_console::exit::CliResult;
-use skep_control::model::nightly::without_credentials;
 use skep_data::restore::SwarmRestoreOptions;
 use skep_data::source::BackupFile;
+use skep_model::nightly::without_credentials;
 
 /// The flags that `swarm init` has for a restore.
 pub(crate) const RESTORE_FLAGS: &str = "\

@@ -20,7 +20,7 @@ pub(crate) mod wait;
 
 use crate::args::go_literal::{parse_bool, parse_int, strconv_error};
 use skep_console::units;
-use skep_control::model::{ExternalCa, Labels};
+use skep_model::{ExternalCa, Labels};
 
 /// Parses `--external-ca protocol=cfssl,url=…[,cacert=FILE]`.
 pub(crate) fn parse_external_ca(text: &str, trust_root: &str) -> Result<ExternalCa, String> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_control::model::{BindOptions, Driver, Empty, Mount, TmpfsOptions, VolumeOptions};
+use skep_model::{BindOptions, Driver, Empty, Mount, TmpfsOptions, VolumeOptions};
 use skep_types::container::{ImageOptions, MountRequest};
 
 use crate::args::go_literal::parse_bool;

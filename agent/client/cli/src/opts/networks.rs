@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_control::model::{EndpointIpamConfig, EndpointSettings, Labels};
+use skep_model::{EndpointIpamConfig, EndpointSettings, Labels};
 
 use crate::args::flags::Flags;
 

@@ -3,7 +3,7 @@
 use crate::args::flags::Flags;
 use skep_console::exit::{CliResult, Exit};
 use skep_console::units::SECOND;
-use skep_control::model::os::Loss;
+use skep_model::os::Loss;
 use skep_project::upgrade::Trial;
 use std::collections::BTreeSet;
 

@@ -1,6 +1,6 @@
 //! Parses flags for limits, devices, health checks, restart policies and security options.
 
-use skep_control::model::{
+use skep_model::{
     DeviceMapping, DeviceRequest, HealthConfig, HostRestartPolicy, ThrottleDevice, Ulimit,
     WeightDevice,
 };

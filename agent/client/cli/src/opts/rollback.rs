@@ -2,8 +2,8 @@
 
 use crate::args::flags::Flags;
 use skep_console::exit::{CliResult, Exit};
-use skep_control::model::replication::WaysBack;
 use skep_data::rollback::{Data, Rollback};
+use skep_model::replication::WaysBack;
 
 pub(crate) const ROLLBACK_FLAGS: &str = "\
 d detach bool Do not wait for the services to converge

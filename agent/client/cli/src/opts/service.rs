@@ -1,7 +1,7 @@
 //! Parses the values of service flags: ports, placement preferences, secrets, resources, command
 //! lines and capabilities.
 
-use skep_control::model::{
+use skep_model::{
     CredentialSpec, DiscreteResource, FileTarget, GenericResource, PlacementPreference, PortConfig,
     SpreadOver,
 };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use skep_control::model::IpamConfig;
+use skep_model::IpamConfig;
 
 fn parse_cidr(text: &str) -> Result<IpNet, String> {
     skep_units::parse_cidr(text).ok_or_else(|| format!("invalid CIDR address: {text}"))

@@ -3,7 +3,7 @@
 use skep_console::format::{Listing, Row, ellipsis, join_host_port, short_id};
 use skep_console::time::Timestamp;
 use skep_console::units;
-use skep_control::format::json::Value;
+use skep_templates::json::Value;
 use skep_types::container::{ContainerSummary, MountPoint, Port};
 
 pub(crate) const LISTING: Listing = Listing {

@@ -4,7 +4,7 @@ use crate::opts::reference::{familiar, split_tag};
 use skep_console::format::{Listing, Row};
 use skep_console::time::Timestamp;
 use skep_console::units;
-use skep_control::format::json::Value;
+use skep_templates::json::Value;
 use skep_types::image::{ImageSummary, NOT_COMPUTED};
 
 pub(crate) const LISTING: Listing = Listing {

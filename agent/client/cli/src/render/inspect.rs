@@ -5,7 +5,7 @@ use skep_client::{Client, RequestResult};
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::format::document_template;
 use skep_console::template::Scope;
-use skep_control::format::json::{self, Value};
+use skep_templates::json::{self, Value};
 
 pub(crate) const FLAGS: &str = "f format string Format output using a template, or json";
 

@@ -4,7 +4,7 @@ use skep_client::Client;
 use skep_console::exit::{CliResult, Exit};
 use skep_console::format::{Listing, Row};
 use skep_console::units::natural_key;
-use skep_control::format::json::Value;
+use skep_templates::json::Value;
 use skep_types::node::GossipStatus;
 use std::collections::BTreeMap;
 

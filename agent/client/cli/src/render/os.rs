@@ -1,7 +1,7 @@
 //! Describes a board's operating system.
 
-use skep_control::model::clean_name;
-use skep_control::model::os::OsInventory;
+use skep_model::clean_name;
+use skep_model::os::OsInventory;
 
 /// Returns how long ago the board was patched. `now` is in Unix seconds.
 pub(crate) fn last_patch(inventory: &OsInventory, now: i64) -> String {

@@ -4,8 +4,8 @@ use crate::opts::reference::without_digest;
 use skep_console::exit::CliResult;
 use skep_console::format::{Listing, Row, short_id};
 use skep_console::units::natural_key;
-use skep_control::format::json::Value;
-use skep_control::model::ServiceMode;
+use skep_model::ServiceMode;
+use skep_templates::json::Value;
 use skep_types::service::{Port, Service};
 
 pub(crate) const FLAGS: &str = "\

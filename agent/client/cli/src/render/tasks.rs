@@ -12,7 +12,7 @@ use skep_client::{Client, RequestResult};
 use skep_console::exit::CliResult;
 use skep_console::format::{Listing, Row, ellipsis};
 use skep_console::units;
-use skep_control::format::json::Value;
+use skep_templates::json::Value;
 
 pub(crate) const FLAGS: &str = "\
 f filter filter Filter the output (id=…, name=…, node=…, desired-state=…, label=…)

@@ -1,7 +1,7 @@
 //! Formats the states, labels and times of a swarm's objects as Docker's client does.
 
 use skep_console::time::Timestamp;
-use skep_control::model::{Labels, WallTime};
+use skep_model::{Labels, WallTime};
 
 /// Converts the first letter to upper case and the rest to lower case, for displaying states.
 pub(crate) fn capitalised(text: &str) -> String {

@@ -2,7 +2,7 @@
 
 use skep_console::format::{Listing, Row};
 use skep_console::units;
-use skep_control::format::json::Value;
+use skep_templates::json::Value;
 use skep_types::volume::Volume;
 
 pub(crate) const LISTING: Listing = Listing {

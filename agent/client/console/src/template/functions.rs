@@ -1,7 +1,7 @@
 //! Adapts Docker's template functions to table rows and headers.
 
-use skep_control::format::golang::{Context, Docker};
-use skep_control::format::json::Value;
+use skep_templates::golang::{Context, Docker};
+use skep_templates::json::Value;
 
 /// Returns whether the function `name` leaves a table header unchanged.
 pub(super) fn preserves_headers(name: &str) -> bool {

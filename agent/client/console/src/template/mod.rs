@@ -4,8 +4,8 @@
 mod functions;
 mod scope;
 
-use skep_control::format::golang;
-use skep_control::format::json::Value;
+use skep_templates::golang;
+use skep_templates::json::Value;
 
 pub use scope::Scope;
 

@@ -2,8 +2,8 @@
 
 use super::functions;
 use crate::time::Timestamp;
-use skep_control::format::golang::{Context, Missing, go_text, kind};
-use skep_control::format::json::Value;
+use skep_templates::golang::{Context, Missing, go_text, kind};
+use skep_templates::json::Value;
 
 /// The kind of data given to a template. It determines how missing and typed fields behave.
 #[derive(Clone, Copy, Debug)]

@@ -15,7 +15,7 @@ use skep_client::routes::backups::StateDownload;
 use skep_console::draft::{self, Draft};
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::prompt;
-use skep_control::model::backup::CompleteBackup;
+use skep_model::backup::CompleteBackup;
 use skep_project::PassphraseSource;
 use skep_types::backup::Inventory;
 use std::collections::{BTreeMap, BTreeSet};

@@ -6,8 +6,8 @@ use skep_client::Client;
 use skep_client::wait::{self, Wait};
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::text::printable;
-use skep_control::model::nightly::{Night, NightlyBackup, Schedule, is_url};
 use skep_control::state::Backup;
+use skep_model::nightly::{Night, NightlyBackup, Schedule, is_url};
 use skep_project::PassphraseSource;
 use skep_types::nightly::{ScheduleChange, ScheduleStatus};
 

@@ -2,8 +2,8 @@
 
 use backon::BlockingRetryable as _;
 use skep_backup::destination::{Files, read_file};
-use skep_control::model::nightly::BACKUPS_DIR;
 use skep_http::{FileError, FileServer};
+use skep_model::nightly::BACKUPS_DIR;
 use std::io;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;

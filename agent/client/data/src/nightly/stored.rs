@@ -15,7 +15,7 @@ use skep_console::text::printable;
 use skep_console::time::Timestamp;
 use skep_console::units::human_size;
 use skep_console::{files, table};
-use skep_control::model::nightly::{Schedule, is_url, without_credentials};
+use skep_model::nightly::{Schedule, is_url, without_credentials};
 use skep_types::nightly::{SITE_DESTINATION_VARIABLE, SITE_PASSPHRASES_VARIABLE};
 use std::collections::BTreeMap;
 use std::io::{self, Read};

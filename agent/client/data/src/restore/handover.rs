@@ -9,10 +9,10 @@ use skep_client::Client;
 use skep_client::wait::{self, Wait};
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::text::printable;
-use skep_control::model::data_restore::{DataRestore, Handover, RestoreStage, SavedSettings};
-use skep_control::model::{FileKind, STACK_LABEL};
 use skep_control::request::saved_settings;
 use skep_control::state::Backup;
+use skep_model::data_restore::{DataRestore, Handover, RestoreStage, SavedSettings};
+use skep_model::{FileKind, STACK_LABEL};
 use std::time::{Duration, SystemTime};
 
 /// How long the client outlasts the lack of a leader.

@@ -5,9 +5,9 @@ use skep_client::Client;
 use skep_client::filters::Filters;
 use skep_client::wait::Wait;
 use skep_console::exit::{self, CliResult};
-use skep_control::model::backup::SavedVolume;
-use skep_control::model::replication::{CopyState, VolumeRequest, VolumeStatus};
 use skep_control::state::uses_saved;
+use skep_model::backup::SavedVolume;
+use skep_model::replication::{CopyState, VolumeRequest, VolumeStatus};
 use skep_types::node::Node;
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
 //! Decides on which nodes the backup's services may run, so that their data goes to one of those.
 
 use super::destinations::Destination;
-use skep_control::model::backup::SavedVolume;
-use skep_control::model::{self, NodeRole, ServiceSpec};
 use skep_control::state::{State, avoids_restricted_workers, may_run_on, uses_saved};
+use skep_model::backup::SavedVolume;
+use skep_model::{NodeRole, ServiceSpec};
 use skep_types::node::Node;
 use skep_types::state;
 use std::collections::BTreeMap;
@@ -56,11 +56,11 @@ impl Placement<'_> {
     }
 
     /// Returns what constraints see of a node once it has `saved`, and so the labels of its lost node.
-    fn with_data(&self, node: &Node, saved: &SavedVolume) -> model::Node {
-        let mut seen = model::Node {
+    fn with_data(&self, node: &Node, saved: &SavedVolume) -> skep_model::Node {
+        let mut seen = skep_model::Node {
             id: node.id.clone(),
             addr: node.status.addr.clone(),
-            ..model::Node::default()
+            ..skep_model::Node::default()
         };
         let is_lost = self.nodes.iter().all(|other| other.id != saved.node);
         if let Some(lost) = self.backup.node(&saved.node).filter(|_| is_lost) {

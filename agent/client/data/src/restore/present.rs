@@ -10,7 +10,7 @@ use skep_client::wait::Wait;
 use skep_client::{Client, RequestErrorKind};
 use skep_console::exit::{self, CliResult};
 use skep_console::text::printable;
-use skep_control::model::identity::{Comparison, DataCopy};
+use skep_model::identity::{Comparison, DataCopy};
 use skep_types::backup::Replacement;
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -4,11 +4,11 @@ use crate::names::check_name;
 use crate::sources::SourceOptions;
 use skep_bundle::stack_file::{self, StackFile};
 use skep_client::Client;
+use skep_compose::{BundleSettings, is_open};
 use skep_console::exit::{self, CliResult, Exit};
-use skep_control::compose::{BundleSettings, is_open};
-use skep_control::model::stack::ReleaseNumber;
 use skep_images::Platform;
 use skep_images::bundle::{Bundle, BundleOptions, ProjectImages, SecretKey};
+use skep_model::stack::ReleaseNumber;
 use skep_project::ignored::warn_ignored;
 use skep_project::keys::read_secret_key;
 use skep_project::{
@@ -156,9 +156,11 @@ fn load_project(
     options: &CreateOptions<'_>,
     base: Option<&Bundle>,
 ) -> CliResult<(Project, BundleSettings)> {
-    let mut settings = BundleSettings::default();
-    settings.prune = options.prunes;
-    settings.rollback_on_failure = options.rolls_back_on_failure;
+    let mut settings = BundleSettings {
+        prune: options.prunes,
+        rollback_on_failure: options.rolls_back_on_failure,
+        ..BundleSettings::default()
+    };
     // Under a signature, the number keeps a renamed file from passing as a newer release.
     if options.key_file.is_some() {
         let file_name = Path::new(options.output).file_name();

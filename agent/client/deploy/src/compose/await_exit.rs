@@ -9,7 +9,7 @@ use crate::names::full_name;
 use skep_client::wait::Wait;
 use skep_console::exit::{CliResult, Exit};
 use skep_console::text::printable;
-use skep_control::model::is_one_off;
+use skep_model::is_one_off;
 use skep_types::state::{RunState, TaskState};
 
 impl Compose<'_> {

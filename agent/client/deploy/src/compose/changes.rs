@@ -13,7 +13,7 @@ use crate::project::check_before_start;
 use crate::swarm;
 use skep_client::routes::services::UpdateServiceOptions;
 use skep_console::exit::{self, CliResult, Exit};
-use skep_control::model::{ServiceSpec, is_one_off};
+use skep_model::{ServiceSpec, is_one_off};
 use skep_types::node::Node;
 use skep_types::service::Service;
 use skep_types::state::{RunState, TaskState};

@@ -3,8 +3,8 @@
 use super::Compose;
 use super::scope::full_names;
 use crate::names::{full_name, with_dependencies};
+use skep_compose::Stack;
 use skep_console::exit::{self, CliResult};
-use skep_control::compose::Stack;
 use skep_project::{Project, Reading};
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -2,9 +2,9 @@
 //! paths that a file may leave out.
 
 use super::config::Config;
-use skep_control::compose::{BuildRequest, ClientKeys, Service, json_to_yaml};
-use skep_control::format::json::Value;
-use skep_control::model::{DEPENDS_LABEL, RESTART_WITH_LABEL};
+use skep_compose::{BuildRequest, ClientKeys, Service, json_to_yaml};
+use skep_model::{DEPENDS_LABEL, RESTART_WITH_LABEL};
+use skep_templates::json::Value;
 
 /// The sections whose objects are named after the project, unless they have a name.
 const NAMED_SECTIONS: [&str; 4] = ["networks", "volumes", "secrets", "configs"];

@@ -1,6 +1,6 @@
 //! A project's container: Compose's view of the current task of one slot.
 
-use skep_control::model::{ComposeNames, ONE_OFF_LABEL, STACK_LABEL, ServiceSpec};
+use skep_model::{ComposeNames, ONE_OFF_LABEL, STACK_LABEL, ServiceSpec};
 use skep_types::container::Port;
 use skep_types::service::Service;
 use skep_types::state::{RunState, TaskState};

@@ -14,7 +14,7 @@ use crate::rollout::Screen;
 use skep_bundle::follower::Follower;
 use skep_console::Interrupt;
 use skep_console::exit::{self, CliResult};
-use skep_control::model::stack::ServiceAction;
+use skep_model::stack::ServiceAction;
 use skep_project::Project;
 use skep_project::build::BuildPolicy;
 use skep_project::images::{ImagePolicy, PullPolicy};

@@ -3,9 +3,9 @@
 use super::scope::Scope;
 use crate::project::specs;
 use skep_console::exit::{CliResult, Exit};
-use skep_control::model::replication::ADOPT_LABEL;
-use skep_control::model::{Mount, ProjectMount};
 use skep_images::bundle::ProjectImages;
+use skep_model::replication::ADOPT_LABEL;
+use skep_model::{Mount, ProjectMount};
 use skep_project::files::carry_quietly;
 use skep_types::service::Service;
 use std::collections::BTreeMap;

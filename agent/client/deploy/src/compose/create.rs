@@ -7,10 +7,10 @@ use super::scale::{Scale, set_scales};
 use crate::names::full_name;
 use crate::project;
 use crate::rollout::Screen;
+use skep_compose::Service;
 use skep_console::HeldWarnings;
 use skep_console::exit::{self, CliResult};
-use skep_control::compose::Service;
-use skep_control::model::STOPPED_LABEL;
+use skep_model::STOPPED_LABEL;
 
 impl Compose<'_> {
     /// Creates the `named` services, or all, and those that they depend on.

@@ -8,7 +8,7 @@ use skep_client::Client;
 use skep_client::filters::Filters;
 use skep_console::exit::CliResult;
 use skep_console::units::natural_key;
-use skep_control::model::is_one_off;
+use skep_model::is_one_off;
 use skep_project::dependencies_first;
 use skep_types::node::Node;
 use skep_types::service::Service;

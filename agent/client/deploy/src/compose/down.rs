@@ -18,7 +18,7 @@ use skep_client::RequestResult;
 use skep_client::filters::Filters;
 use skep_client::wait::Wait;
 use skep_console::exit::{self, CliResult};
-use skep_control::model::is_one_off;
+use skep_model::is_one_off;
 use skep_project::Project;
 use skep_types::service::Service;
 use skep_types::state::RunState;

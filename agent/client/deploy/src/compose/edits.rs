@@ -12,7 +12,7 @@ use crate::look::go_on_without;
 use crate::project;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::text::printable;
-use skep_control::model::{ServiceSpec, is_one_off};
+use skep_model::{ServiceSpec, is_one_off};
 use skep_types::service::Service;
 
 /// The edits whose files the swarm has got.

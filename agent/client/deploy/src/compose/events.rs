@@ -9,7 +9,7 @@ use skep_client::filters::Filters;
 use skep_client::routes::system::EventOptions;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::time::Timestamp;
-use skep_control::model::{CONTAINER_NAME_LABEL, SECOND};
+use skep_model::{CONTAINER_NAME_LABEL, SECOND};
 use skep_types::system::Event;
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};

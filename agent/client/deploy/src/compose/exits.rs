@@ -5,7 +5,7 @@ use super::container::{Container, container_id, container_name, has_process};
 use super::converge::Started;
 use super::deployed::DeployedProject;
 use skep_console::exit::CliResult;
-use skep_control::labels::SCHEDULE_LABEL;
+use skep_model::labels::SCHEDULE_LABEL;
 use skep_types::service::Service;
 use skep_types::state::TaskState;
 use skep_types::task::Task;

@@ -7,7 +7,7 @@ use super::deployed::DeployedProject;
 use super::images::chosen_keys;
 use crate::look::go_on_without;
 use skep_console::exit::CliResult;
-use skep_control::model::is_one_off;
+use skep_model::is_one_off;
 use skep_project::Project;
 use skep_types::service::Service;
 

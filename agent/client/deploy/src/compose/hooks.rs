@@ -8,7 +8,7 @@ use super::wait::WaitOptions;
 use skep_client::filters::Filters;
 use skep_console::exit::{CliResult, Exit};
 use skep_console::text::printable;
-use skep_control::model::{HookKind, Hooks};
+use skep_model::{HookKind, Hooks};
 use skep_types::service::Service;
 
 impl Container {

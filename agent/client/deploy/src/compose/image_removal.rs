@@ -10,7 +10,7 @@ use crate::names::full_name;
 use skep_client::filters::Filters;
 use skep_client::routes::images::RemoveOptions;
 use skep_console::exit::{self, CliResult, Exit};
-use skep_control::compose::IMAGE_LABEL;
+use skep_model::labels::IMAGE_LABEL;
 use skep_types::image::image_in_spec;
 use skep_types::service::Service;
 use std::collections::BTreeSet;

@@ -6,7 +6,7 @@ use super::deployed::DeployedProject;
 use skep_client::RequestError;
 use skep_console::exit::CliResult;
 use skep_console::text::printable;
-use skep_control::model::stack::{RevisionStatus, StackHistory};
+use skep_model::stack::{RevisionStatus, StackHistory};
 use skep_types::service::Service;
 use skep_types::stack::Stack;
 use skep_types::state::UpdateState;

@@ -10,10 +10,8 @@ use skep_client::Client;
 use skep_client::filters::Filters;
 use skep_client::routes::containers::{ListOptions, StopOptions};
 use skep_console::exit::{self, CliResult, Exit};
-use skep_control::error::NO_LEADER;
-use skep_control::model::{
-    COMPOSE_LABEL, CONTAINER_NAME_LABEL, Labels, ReplicatedService, STACK_LABEL,
-};
+use skep_model::error::NO_LEADER;
+use skep_model::{COMPOSE_LABEL, CONTAINER_NAME_LABEL, Labels, ReplicatedService, STACK_LABEL};
 use skep_types::container::{ContainerInspect, ContainerSummary};
 use skep_types::node::Node;
 use skep_types::service::{Port, Service};

@@ -8,7 +8,7 @@ use super::leaderless::is_for_lack_of_leader;
 use super::wait::{Settling, WaitOptions};
 use crate::names::with_dependencies;
 use skep_console::exit::{self, CliResult};
-use skep_control::model::is_one_off;
+use skep_model::is_one_off;
 use skep_types::service::Service;
 
 pub struct KillOptions {

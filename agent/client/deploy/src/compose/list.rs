@@ -10,7 +10,7 @@ use serde::Deserialize;
 use skep_client::Answer as _;
 use skep_client::filters::Filters;
 use skep_console::exit::{CliResult, Exit};
-use skep_control::model::{COMPOSE_LABEL, STACK_LABEL, is_one_off};
+use skep_model::{COMPOSE_LABEL, STACK_LABEL, is_one_off};
 use skep_types::container::{ContainerInspect, Port, ProcessTable};
 use skep_types::service::Service;
 use skep_types::state::RunState;

@@ -1,12 +1,12 @@
 //! Defines a *one-off*: a copy of a service that runs one command, once.
 
+use skep_compose::{Healthcheck, Service};
 use skep_console::time;
-use skep_control::compose::{Healthcheck, Service};
-use skep_control::labels::{ADDRESS_LABEL, MDNS_LABEL};
-use skep_control::model::{
+use skep_images::Digest;
+use skep_model::labels::{ADDRESS_LABEL, MDNS_LABEL};
+use skep_model::{
     DEPENDS_LABEL, HELD_LABEL, LEAVE_DATA_LABEL, Labels, ONE_OFF_LABEL, STICKY_LABEL,
 };
-use skep_images::Digest;
 use skep_project::Environment;
 
 /// The longest name of a service that a swarm takes.

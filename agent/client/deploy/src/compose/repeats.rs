@@ -7,7 +7,7 @@ use super::converge::Started;
 use super::deployed::DeployedProject;
 use crate::names::full_name;
 use skep_console::exit;
-use skep_control::model::RestartCondition;
+use skep_model::RestartCondition;
 use skep_project::Project;
 use skep_types::service::Service;
 use skep_types::state::TaskState;

@@ -2,7 +2,7 @@
 
 use super::deployed::DeployedProject;
 use crate::names::full_name;
-use skep_control::model::{RESTART_WITH_LABEL, STACK_LABEL, ServiceSpec, is_one_off};
+use skep_model::{RESTART_WITH_LABEL, STACK_LABEL, ServiceSpec, is_one_off};
 use skep_types::service::Service;
 
 /// Returns the full names of the services with which this one restarts.

@@ -22,8 +22,8 @@ use skep_client::wait::Wait;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::term::signals::Signals;
 use skep_console::text::printable;
-use skep_control::model::stack::{ServiceAction, ServicePhase};
-use skep_control::model::{
+use skep_model::stack::{ServiceAction, ServicePhase};
+use skep_model::{
     DEPENDS_LABEL, HELD_LABEL, HookKind, START_FAILED_PREFIX, is_one_off, needed_services,
     set_aside_notices,
 };

@@ -8,9 +8,9 @@ use crate::project_files::{binds_in_place, node_sees};
 use crate::swarm::all_volumes;
 use serde_json::json;
 use skep_client::Client;
+use skep_compose::{Dialect, File, Mount, Service, Surroundings, Volume};
 use skep_console::exit::CliResult;
-use skep_control::compose::{self, Dialect, File, Mount, Service, Surroundings, Volume};
-use skep_control::model::ServiceSpec;
+use skep_model::ServiceSpec;
 use skep_project::Project;
 use skep_types::volume::Location;
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,7 +69,7 @@ fn parse(overrides: &Overrides) -> CliResult<Service> {
         environment: home.into_iter().collect(),
         interpolates: false,
     };
-    let mut loaded = compose::read_as(&[file], context, Some(Dialect::Compose))
+    let mut loaded = skep_compose::read_as(&[file], context, Some(Dialect::Compose))
         .and_then(|draft| draft.finish(&BTreeMap::new()))
         .map_err(|problem| {
             let text = problem.to_string();

@@ -8,7 +8,7 @@ use super::scope::no_such_service;
 use super::wait::{Settling, WaitOptions};
 use crate::names::full_name;
 use skep_console::exit::{self, CliResult};
-use skep_control::model::ServiceSpec;
+use skep_model::ServiceSpec;
 use skep_project::Project;
 use skep_types::service::Service;
 use std::collections::{BTreeMap, BTreeSet};

@@ -8,10 +8,10 @@ use crate::stale::{Depth, TagCheck};
 use skep_client::credentials;
 use skep_console::exit::{self, CliResult};
 use skep_console::text::printable;
-use skep_control::model::updates::short_digest;
-use skep_images::registry::RegistryFailure;
 use skep_images::{Kind, Reference};
+use skep_model::updates::short_digest;
 use skep_project::images::Fleet as _;
+use skep_registry::RegistryFailure;
 use skep_types::image::image_in_spec;
 
 impl Compose<'_> {

@@ -7,7 +7,7 @@ use super::deployed::DeployedProject;
 use super::scope::Scope;
 use crate::look::go_on_without;
 use skep_console::exit::{self, CliResult};
-use skep_control::model::stack::ServiceAction;
+use skep_model::stack::ServiceAction;
 use skep_types::service::Service;
 use std::path::Path;
 

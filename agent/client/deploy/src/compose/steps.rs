@@ -8,7 +8,7 @@ use super::wait::{Settling, WaitOptions};
 use crate::names::full_name;
 use skep_console::Interrupt;
 use skep_console::exit::CliResult;
-use skep_control::model::{Condition, Dependency};
+use skep_model::{Condition, Dependency};
 use skep_types::service::Service;
 
 /// Returns the full names of the services whose completion this one needs.

@@ -9,7 +9,7 @@ use crate::swarm::all_volumes;
 use skep_client::filters::Filters;
 use skep_client::{Client, RequestResult};
 use skep_console::exit::{self, CliResult, Exit};
-use skep_control::model::{STACK_LABEL, kept_volume_prefix};
+use skep_model::{STACK_LABEL, kept_volume_prefix};
 use skep_types::service::Service;
 use skep_types::volume::Location;
 use std::collections::BTreeSet;

@@ -4,7 +4,7 @@ use super::Target;
 use crate::look::go_on_without;
 use crate::project_files::node_sees;
 use skep_console::exit::CliResult;
-use skep_control::model::project_files::ProjectFiles;
+use skep_model::project_files::ProjectFiles;
 use std::path::Path;
 
 /// The leader has accepted the deploy, so a failure here is only a warning.

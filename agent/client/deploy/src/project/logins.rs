@@ -2,9 +2,9 @@
 
 use skep_client::credentials;
 use skep_console::exit::{self, CliResult};
-use skep_control::labels::UPDATE_LABEL;
-use skep_control::model::{ServiceSpec, is_one_off};
 use skep_images::Reference;
+use skep_model::labels::UPDATE_LABEL;
+use skep_model::{ServiceSpec, is_one_off};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the value of `X-Registry-Auth` for each service that wants updates. No other service's

@@ -31,11 +31,11 @@ use from_docker::Move;
 use obstacles::Obstacles;
 use skep_bundle::passphrase;
 use skep_client::Client;
+use skep_compose::{BundleSettings, IMAGE_LABEL, Service};
 use skep_console::exit::{self, CliResult, Exit};
-use skep_control::compose::{BundleSettings, IMAGE_LABEL, Service};
-use skep_control::model::{DEPENDS_LABEL, ONE_OFF_LABEL, ServiceSpec, needed_services};
 use skep_images::Digest;
 use skep_images::bundle::ProjectImages;
+use skep_model::{DEPENDS_LABEL, ONE_OFF_LABEL, ServiceSpec, needed_services};
 use skep_project::images::{self, ImagePolicy, Laptop};
 use skep_project::{Contents, Project};
 use skep_types::bundle::{BundleOrigin, DeployRequest, ProjectDeploy, Step};
@@ -213,10 +213,12 @@ fn send(
     let is_compose = options.origin == BundleOrigin::Compose;
     let own_files = (!is_one_off).then(|| project.files_to_keep(&target.stack, is_compose));
     let packed = pack(&mut project, target, options)?;
-    let mut settings = BundleSettings::default();
-    settings.stack = Some(target.stack.clone());
-    settings.prune = options.removes_orphans;
-    settings.rollback_on_failure = options.rolls_back;
+    let settings = BundleSettings {
+        stack: Some(target.stack.clone()),
+        prune: options.removes_orphans,
+        rollback_on_failure: options.rolls_back,
+        ..BundleSettings::default()
+    };
     let contents = Contents::read(&project, &settings, true)?;
 
     let mut specs = contents.specs.services.iter().collect::<Vec<_>>();

@@ -5,7 +5,7 @@ use crate::swarm::all_volumes;
 use skep_client::Client;
 use skep_console::exit::{self, CliResult};
 use skep_console::text::printable;
-use skep_control::model::ServiceSpec;
+use skep_model::ServiceSpec;
 use skep_project::project_name;
 use skep_types::volume::Location;
 use std::collections::BTreeSet;

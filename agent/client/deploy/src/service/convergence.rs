@@ -8,7 +8,7 @@ use skep_client::Client;
 use skep_client::wait::{Wait, now};
 use skep_console::Interrupt;
 use skep_console::exit::{CliResult, Exit};
-use skep_control::labels::SCHEDULE_LABEL;
+use skep_model::labels::SCHEDULE_LABEL;
 use skep_types::service::{Service, UpdateStatus};
 use skep_types::state::UpdateState;
 use std::time::{Duration, Instant};
@@ -347,7 +347,7 @@ mod tests {
     fn only_a_pause_outlasts_the_command_that_led_to_it() {
         let status = |state: &str, at| UpdateStatus {
             state: state.into(),
-            started_at: Some(skep_control::model::WallTime(at)),
+            started_at: Some(skep_model::WallTime(at)),
             ..UpdateStatus::default()
         };
         let undone = Verdict::Failed("update rolled back");

@@ -5,7 +5,7 @@
 
 use serde_json::{Map, Value};
 use skep_console::exit::{CliResult, Exit};
-use skep_control::model::{RestartCondition, ServiceSpec};
+use skep_model::{RestartCondition, ServiceSpec};
 
 /// A spec that is being edited. The default is the empty spec of a new service.
 #[derive(Default)]

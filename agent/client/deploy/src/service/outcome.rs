@@ -5,7 +5,7 @@ use skep_client::filters::Filters;
 use skep_client::{Client, RequestResult};
 use skep_console::exit::{CliResult, Exit};
 use skep_console::format::short_id;
-use skep_control::model::{Condition, Dependency, RestartCondition, STACK_LABEL};
+use skep_model::{Condition, Dependency, RestartCondition, STACK_LABEL};
 use skep_types::service::Service;
 use skep_types::state::{TaskState, UpdateState};
 use skep_types::task::Task;

@@ -4,7 +4,7 @@ use super::document::SpecDocument;
 use skep_client::Client;
 use skep_client::routes::services::UpdateServiceOptions;
 use skep_console::exit::{self, CliResult, Exit};
-use skep_control::model::ServiceMode;
+use skep_model::ServiceMode;
 use skep_types::service::Service;
 
 /// A read-modify-write of a service's spec.

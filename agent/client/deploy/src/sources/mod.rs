@@ -13,7 +13,7 @@ use skep_client::Client;
 use skep_console::exit::CliResult;
 use skep_images::Platform;
 use skep_images::bundle::{Archive, Source};
-use skep_images::registry::Registries;
+use skep_registry::Registries;
 use std::path::Path;
 
 /// The sources that the user has chosen.

@@ -6,7 +6,7 @@ use skep_console::format::short_id;
 use skep_console::meter::Meter;
 use skep_console::text::printable;
 use skep_http::Proxies;
-use skep_images::registry::{Login, PullEvent, Registries, Remote};
+use skep_registry::{Login, PullEvent, Registries, Remote};
 use skep_types::system::Info;
 use std::path::PathBuf;
 

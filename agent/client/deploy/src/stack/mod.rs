@@ -15,11 +15,11 @@ use crate::service::{self, WaitOptions};
 use deployment::{Definition, Deployment};
 use skep_client::Client;
 use skep_client::credentials;
+use skep_compose::Loaded;
 use skep_console::exit::{self, CliResult, Exit};
-use skep_control::compose::Loaded;
-use skep_control::model::ServiceSpec;
 use skep_images::Platform;
 use skep_images::bundle::ProjectImages;
+use skep_model::ServiceSpec;
 use skep_project::ignored::warn_ignored;
 use skep_project::{Project, read_content};
 

@@ -6,7 +6,7 @@ use skep_client::wait::Wait;
 use skep_client::{Client, RequestResult};
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::units::natural_key;
-use skep_control::model::FileKind;
+use skep_model::FileKind;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

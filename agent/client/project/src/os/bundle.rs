@@ -3,10 +3,10 @@
 use super::{Loaded, directory};
 use crate::{PassphraseSource, write_bundle};
 use skep_console::exit::{CliResult, Exit};
-use skep_control::model::clean_name;
-use skep_control::model::os::Loss;
-use skep_control::model::stack::ReleaseNumber;
 use skep_images::bundle::{Bundle, BundleOptions, ProjectImages, SecretKey, Source};
+use skep_model::clean_name;
+use skep_model::os::Loss;
+use skep_model::stack::ReleaseNumber;
 use std::collections::BTreeSet;
 use std::path::Path;
 

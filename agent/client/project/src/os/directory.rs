@@ -5,12 +5,12 @@
 use super::Loaded;
 use skep_console::exit::{CliResult, Exit};
 use skep_console::files;
-use skep_control::keyfile::{self, Keyfile};
-use skep_control::model::ReleaseArchive;
-use skep_control::model::os::{OsRelease, Profile};
 use skep_images::Digest;
 use skep_images::release::ARCHIVE_BYTES_MAX;
+use skep_model::ReleaseArchive;
+use skep_model::os::{OsRelease, Profile};
 use skep_tree::{Entry, Format, TarWriter};
+use skep_uplink::keyfile::{self, Keyfile};
 use std::fs::{self, File};
 use std::io::{Cursor, Read as _};
 use std::path::{Path, PathBuf};

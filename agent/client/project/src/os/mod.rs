@@ -3,7 +3,7 @@
 pub mod bundle;
 pub mod directory;
 
-use skep_control::model::os::OsRelease;
+use skep_model::os::OsRelease;
 use std::io::Read;
 
 /// An OS release, with the archive of its packages.

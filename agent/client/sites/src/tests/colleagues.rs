@@ -7,8 +7,8 @@ use crate::members::{self, NamedSites};
 use crate::set::{self, Changes, SetOptions};
 use crate::sharing::{OnConflict, REFUSE, change};
 use crate::{cards, channel, requests};
-use skep_control::model::site::JobState;
-use skep_control::sites::Settings;
+use skep_model::site::JobState;
+use skep_site_control::Settings;
 
 /// Returns the name of the release that the server's roster has for berlin.
 fn wanted(owner: &Owner) -> Option<String> {

@@ -11,8 +11,8 @@ use crate::set::{self, Changes, SetOptions};
 use crate::survey::Survey;
 use skep_channel::{new_key_pair, open_order, order_path, report_path, seal_own_report};
 use skep_console::exit::CliResult;
-use skep_control::model::site::{KeyPair, Report, Site};
-use skep_control::sites::{Rekeying, Settings, fingerprint};
+use skep_model::site::{KeyPair, Report, Site};
+use skep_site_control::{Rekeying, Settings, fingerprint};
 use std::fs;
 
 /// A board that gets its orders from a stick.

@@ -12,11 +12,9 @@ use crate::waves::{RolloutOptions, RolloutStatus, Waves};
 use skep_client::Client;
 use skep_client::host::Host;
 use skep_console::exit::CliResult;
-use skep_control::model::site::{
-    DeployedRelease, Enrolment, JobState, JobStatus, KeyPair, Order, Report,
-};
-use skep_control::sites::{Roster, Settings};
 use skep_images::bundle::{BundleOptions, ProjectImages};
+use skep_model::site::{DeployedRelease, Enrolment, JobState, JobStatus, KeyPair, Order, Report};
+use skep_site_control::{Roster, Settings};
 use std::cell::{Cell, RefCell};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

@@ -11,8 +11,8 @@ use crate::{removal, set, settings};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use skep_console::exit::CliResult;
-use skep_control::model::site::JobState;
-use skep_control::sites::{Rollback, Settings};
+use skep_model::site::JobState;
+use skep_site_control::{Rollback, Settings};
 
 const WITH_TOKEN: &str =
     "services: {web: {image: IMAGE, secrets: [token]}}\nsecrets: {token: {file: token.txt}}";

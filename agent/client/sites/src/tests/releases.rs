@@ -8,8 +8,8 @@ use crate::plan::ServiceChange;
 use crate::release::{Secrecy, release_bundle};
 use crate::rollouts::{self, Pin, PinOptions};
 use crate::set::{self, Changes, SetOptions};
-use skep_control::model::site::JobState;
-use skep_control::sites::{Rollback, Settings};
+use skep_model::site::JobState;
+use skep_site_control::{Rollback, Settings};
 
 const SITES: [&str; 2] = ["berlin", "paris"];
 

@@ -6,8 +6,8 @@ use super::webdav::{Rule, WebDav};
 use crate::filter::Filter;
 use crate::members::{self, NamedSites};
 use crate::survey::Survey;
-use skep_control::model::site::JobState;
-use skep_control::sites::{Settings, SiteState};
+use skep_model::site::JobState;
+use skep_site_control::{Settings, SiteState};
 
 #[test]
 fn no_wrong_report_opens_a_wave() {

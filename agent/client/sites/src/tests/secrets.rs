@@ -6,8 +6,8 @@ use super::webdav::WebDav;
 use crate::filter::Filter;
 use crate::release::release_bundle;
 use crate::survey::Survey;
-use skep_control::model::site::Report;
-use skep_control::sites::Settings;
+use skep_model::site::Report;
+use skep_site_control::Settings;
 
 const PASSWORD: &str = "correct-horse-9";
 

@@ -5,8 +5,8 @@
 
 use hyper::header::{CONNECTION, HeaderMap, HeaderValue};
 use skep_backend::SwarmView;
-use skep_control::model::NodeId;
-use skep_control::model::access_key::Role;
+use skep_model::NodeId;
+use skep_model::access_key::Role;
 
 /// Holds `ROLE NAME` for a key, or `user NAME`.
 pub(crate) const CALLER_HEADER: &str = "skep-caller";

@@ -8,7 +8,7 @@ use crate::http::router::Router;
 use skep_backend::{Backend, SwarmRequests, SwarmView};
 use skep_base::error::Result;
 use skep_control::engine::Request;
-use skep_control::model::access_key::{AccessKey, AccessRequest, Role};
+use skep_model::access_key::{AccessKey, AccessRequest, Role};
 
 pub(crate) fn routes<B: SwarmRequests>(router: &mut Router<B>) {
     router.get("/skep/v1/access", list);

@@ -13,7 +13,7 @@ pub(crate) use caller::{CALLER_HEADER, Caller};
 
 use crate::http::request::{Origin, RawRequest};
 use skep_base::error::{Error, Result};
-use skep_control::model::{NodeId, WORKER_ACCESS_REMEDY};
+use skep_model::{NodeId, WORKER_ACCESS_REMEDY};
 use table::{ROWS, Row, Workers};
 
 pub(crate) const RESTRICTED_PREFIX: &str = "/skep/v1/restricted";

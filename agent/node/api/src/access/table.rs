@@ -3,7 +3,7 @@
 //! A row that ends with `internal` is a route between skep's own programs. The manual leaves it out,
 //! and it may change once no supported version uses it. Users' programs may rely on all others.
 
-use skep_control::model::access_key::Role;
+use skep_model::access_key::Role;
 
 /// The least `--worker-access` with which a worker may use a route on another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::proxy::tests::stub::Stub;
-use skep_control::model::access_key::Role;
+use skep_model::access_key::Role;
 use std::collections::BTreeSet;
 
 #[test]

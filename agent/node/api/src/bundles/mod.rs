@@ -26,9 +26,9 @@ use skep_base::error::{Error, Kind, Result};
 use skep_base::threads::{spawn, unblock};
 use skep_bundle::follower::Follower;
 use skep_bundle::marker::{self, Marker};
-use skep_control::error::NO_LEADER;
 use skep_images::Digest;
 use skep_images::bundle::{BundleHead, PublicKey};
+use skep_model::error::NO_LEADER;
 use skep_types::bundle::{
     BundleOrigin, Cause, DEPLOY_PATH, DeployEvent, DeployRequest, Failure, Step,
 };

@@ -12,11 +12,11 @@ use skep_base::threads::unblock;
 use skep_bundle::passphrase::{self, Secrets};
 use skep_bundle::stack_file::{BundledSecret, StackFile};
 use skep_bundle::{pin, specs};
-use skep_control::compose::{BundleSettings, Specs};
-use skep_control::model::stack::{DeployOptions, ReleaseNumber, StackReport};
-use skep_control::model::{STACK_LABEL, WORKER_ACCESS_REMEDY};
+use skep_compose::{BundleSettings, Specs};
 use skep_images::bundle::BundleHead;
 use skep_images::{Digest, Reference};
+use skep_model::stack::{DeployOptions, ReleaseNumber, StackReport};
+use skep_model::{STACK_LABEL, WORKER_ACCESS_REMEDY};
 use skep_types::bundle::{BundleOrigin, Cause, DeployEvent, DeployRequest, Failure};
 use skep_types::image::ProgressMessage;
 use skep_types::network::Network;
@@ -114,13 +114,15 @@ impl<'a, B: Backend> Plan<'a, B> {
             ))),
             asked => Ok(asked.unwrap_or(recorded)),
         };
-        let mut options = DeployOptions::default();
-        options.prune = choose("prune", request.prune, settings.prune)?;
-        options.rollback_on_failure = choose(
-            "rollback-on-failure",
-            request.rollback_on_failure,
-            settings.rollback_on_failure,
-        )?;
+        let mut options = DeployOptions {
+            prune: choose("prune", request.prune, settings.prune)?,
+            rollback_on_failure: choose(
+                "rollback-on-failure",
+                request.rollback_on_failure,
+                settings.rollback_on_failure,
+            )?,
+            ..DeployOptions::default()
+        };
         // These deploys always roll back, whereas the flag asks for a rollback of the whole stack.
         options.keeps_steps = request.origin.is_project() || request.origin == BundleOrigin::Order;
         // An unattended deploy has no operator to rename an edited file.

@@ -8,9 +8,9 @@ use skep_backend::{Images, SwarmImages, SwarmView};
 use skep_base::error::Result;
 use skep_bundle::credentials::Credential;
 use skep_control::health::FoundCredential;
-use skep_control::model::STACK_LABEL;
-use skep_control::model::stack::BundlePassphrase;
 use skep_images::bundle::PROJECT_CONTENT;
+use skep_model::STACK_LABEL;
+use skep_model::stack::BundlePassphrase;
 use skep_types::bundle::{
     CREDENTIALS_PATH, DirectoryIdentity, LOADS_PATH, PackedCredential, StackImage,
 };

@@ -7,8 +7,8 @@ use crate::http::router::{RouteTarget, Router};
 use crate::images::bundles::trusted_keys;
 use skep_backend::{Backend, Peers, Stacks, SwarmView};
 use skep_base::error::{Error, Result};
-use skep_control::model::FileKind;
 use skep_images::bundle::PublicKey;
+use skep_model::FileKind;
 use skep_types::stack::{MARKER_PATH, MARKER_PREFIX};
 
 pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
@@ -34,7 +34,7 @@ pub(super) async fn required_keys<B: Peers + Stacks>(node: &B) -> Result<Vec<Pub
     Err(Error::forbidden(format!(
         "this worker cannot deploy bundles, because {reason}: use a manager: {}, or {}",
         managers.await.join(", "),
-        skep_control::model::WORKER_ACCESS_REMEDY
+        skep_model::WORKER_ACCESS_REMEDY
     )))
 }
 

@@ -1,7 +1,7 @@
 //! Shows a project's container as it would look under Compose, to proxies and dashboards.
 
 use skep_backend::{Container, ProjectContainer, ProjectNetworks};
-use skep_control::model::PortBinding;
+use skep_model::PortBinding;
 
 const ALL_ADDRESSES: &str = "0.0.0.0";
 
@@ -72,7 +72,7 @@ fn show_published_ports(container: &mut Container, networks: &ProjectNetworks) {
 mod tests {
     use super::*;
     use skep_backend::ContainerStatus;
-    use skep_control::model::{EndpointSettings, PortConfig};
+    use skep_model::{EndpointSettings, PortConfig};
 
     fn git_server(is_current: bool, status: ContainerStatus) -> Container {
         let ssh = PortConfig {

@@ -10,8 +10,8 @@ use skep_backend::{
     ContainerLifecycle, Images, Networks, NodeInfo, Peers, SwarmRequests, System, Volumes,
 };
 use skep_base::error::{Error, Result};
-use skep_control::labels::{self, Scope};
-use skep_control::model::{Config, ContainerCreate, HostConfig, NetworkingConfig};
+use skep_model::labels::{self, Scope};
+use skep_model::{Config, ContainerCreate, HostConfig, NetworkingConfig};
 use skep_types::container::CreateResponse;
 
 /// Docker's default size of /dev/shm.

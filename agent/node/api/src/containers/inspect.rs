@@ -8,7 +8,7 @@ use skep_backend::{
     System,
 };
 use skep_base::error::{Error, Result};
-use skep_control::model::{ContainerCreate, HostConfig};
+use skep_model::{ContainerCreate, HostConfig};
 use skep_types::container::{self as body, ContainerInspect};
 use std::sync::OnceLock;
 
@@ -141,7 +141,7 @@ fn reported_host_config(mut host: HostConfig) -> HostConfig {
     // Docker's Go client cannot decode an interface's name as `HostIp`. The interface's
     // addresses are in `NetworkSettings.Ports`.
     for binding in host.port_bindings.values_mut().flatten() {
-        if skep_control::model::interface(&binding.host_ip).is_some() {
+        if skep_model::interface(&binding.host_ip).is_some() {
             binding.host_ip.clear();
         }
     }
@@ -184,7 +184,7 @@ fn network_body(state: NetworkState) -> body::NetworkSettings {
 mod tests {
     use super::*;
     use serde_json::{Value, json};
-    use skep_control::model::{Argv, EndpointSettings, Mount, PortBinding, SECOND, WallTime};
+    use skep_model::{Argv, EndpointSettings, Mount, PortBinding, SECOND, WallTime};
 
     fn container_json(c: &Container) -> Value {
         json!(inspect_body(c.clone()))

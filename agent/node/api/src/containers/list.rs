@@ -9,7 +9,7 @@ use crate::http::response::{self, Reply};
 use crate::time;
 use skep_backend::{Container, ContainerStatus, Containers, HealthStatus, Images, Peers};
 use skep_base::error::{Error, Result};
-use skep_control::model::WallTime;
+use skep_model::WallTime;
 use skep_types::container::{ContainerSummary, Port, SummaryHostConfig, SummaryNetworkSettings};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -411,7 +411,7 @@ mod tests {
     use super::*;
     use serde_json::json;
     use skep_backend::Health;
-    use skep_control::model::{EndpointSettings, PortBinding, SECOND};
+    use skep_model::{EndpointSettings, PortBinding, SECOND};
 
     fn container() -> Container {
         let mut c = Container {

@@ -7,8 +7,8 @@ use crate::swarm::stack_history;
 use crate::time;
 use skep_backend::{Container, ContainerLifecycle, ContainerStatus, Peers, RemoveOptions};
 use skep_base::error::{Error, Kind, Result};
-use skep_control::model::STACK_LABEL;
-use skep_control::model::stack::RevisionStatus;
+use skep_model::STACK_LABEL;
+use skep_model::stack::RevisionStatus;
 use skep_types::container::PruneResponse;
 use std::collections::BTreeSet;
 

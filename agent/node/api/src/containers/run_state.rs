@@ -9,8 +9,8 @@ use crate::http::response::{Reply, no_content};
 use crate::swarm::{edit_service, stack_history};
 use skep_backend::{Container, ContainerLifecycle, Peers, SwarmRequests};
 use skep_base::error::{Error, Kind, Result};
-use skep_control::model::stack::RevisionStatus;
-use skep_control::model::{STACK_LABEL, ServiceSpec};
+use skep_model::stack::RevisionStatus;
+use skep_model::{STACK_LABEL, ServiceSpec};
 use std::time::{Duration, Instant};
 
 const SERVICE_LABEL: &str = "com.docker.swarm.service.id";

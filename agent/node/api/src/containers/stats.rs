@@ -4,7 +4,7 @@ use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use skep_backend::{BlockStats, Containers, CpuStats, InterfaceStats, MemoryStats, Stats};
 use skep_base::error::{Kind, Result};
-use skep_control::model::{Empty, WallTime};
+use skep_model::{Empty, WallTime};
 use skep_types::container::{self as body, ContainerStats};
 use std::time::Duration;
 

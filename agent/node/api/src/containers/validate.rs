@@ -2,7 +2,7 @@
 
 use skep_backend::NodeInfo;
 use skep_base::error::{Error, Result};
-use skep_control::model::{Config, HostConfig, HostRestartPolicy, IMAGE_MOUNT_ERROR};
+use skep_model::{Config, HostConfig, HostRestartPolicy, IMAGE_MOUNT_ERROR};
 use std::collections::BTreeSet;
 
 /// Smallest memory limit that Docker accepts, in bytes.
@@ -417,7 +417,7 @@ fn check_cpu(host: &HostConfig, info: &NodeInfo) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_control::model::DeviceRequest;
+    use skep_model::DeviceRequest;
 
     #[test]
     fn policies() {

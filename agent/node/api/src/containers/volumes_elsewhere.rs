@@ -5,7 +5,7 @@ use crate::swarm::read_service_spec;
 use crate::volume_transfer::all_copies;
 use skep_backend::{Peers, Volumes};
 use skep_base::error::{Error, Result};
-use skep_control::model::{HostConfig, is_compose};
+use skep_model::{HostConfig, is_compose};
 use skep_types::volume::Location;
 use std::collections::BTreeSet;
 

@@ -1,6 +1,6 @@
 //! Merges the nodes' entries into one list of events, in which the managers' copies appear once.
 
-use skep_control::model::{SECOND, WallTime};
+use skep_model::{SECOND, WallTime};
 use skep_types::history::{Entry, Witness};
 use skep_types::system::{Actor, Event};
 use std::collections::BTreeMap;

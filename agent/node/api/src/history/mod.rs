@@ -14,7 +14,7 @@ use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Kind, Result};
 use skep_base::threads;
 use skep_control::engine::{Contact, View};
-use skep_control::model::{Labels, NodeId, WallTime};
+use skep_model::{Labels, NodeId, WallTime};
 use skep_types::history::{
     Entry, Gap, HistoryQuery, NODE_PATH, NodeHistory, TIMELINE_PATH, Timeline, Witness,
 };

@@ -3,7 +3,7 @@
 use regex::RegexBuilder;
 use serde_json::Value;
 use skep_base::error::{Error, Result};
-use skep_control::model::Labels;
+use skep_model::Labels;
 use std::collections::BTreeMap;
 
 /// Size limit for a compiled name pattern, which is untrusted input.

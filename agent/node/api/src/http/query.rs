@@ -2,7 +2,7 @@
 
 use crate::time::parse_timestamp;
 use skep_base::error::{Error, Result};
-use skep_control::model::WallTime;
+use skep_model::WallTime;
 
 pub(crate) use skep_units::percent_encode;
 

@@ -15,8 +15,8 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use skep_backend::Reader;
 use skep_base::error::{Error, Result};
-use skep_control::model::NodeId;
-use skep_images::registry::Login;
+use skep_model::NodeId;
+use skep_registry::Login;
 use skep_types::DecodeError;
 use smol::future::FutureExt as _;
 use smol::io::AsyncRead;
@@ -416,7 +416,7 @@ impl AsyncRead for BodyReader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_control::model::ServiceSpec;
+    use skep_model::ServiceSpec;
 
     #[test]
     fn nulls_are_absent() {

@@ -3,7 +3,7 @@
 use super::response::{self, MULTIPLEXED_STREAM, RAW_STREAM, Reply};
 use skep_backend::{Chunk, LogLine, StdStream};
 use skep_base::error::Error;
-use skep_control::model::Labels;
+use skep_model::Labels;
 use smol::stream::{Stream, StreamExt};
 use std::task::Poll;
 
@@ -210,7 +210,7 @@ impl LogEncoder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_control::model::WallTime;
+    use skep_model::WallTime;
 
     #[test]
     fn frames() {

@@ -8,8 +8,8 @@ use crate::time;
 use regex::Regex;
 use skep_backend::Images;
 use skep_base::error::{Error, Result};
-use skep_control::model::WallTime;
 use skep_images::{Image, ImageSummary, Reference, Store};
+use skep_model::WallTime;
 use skep_types::system::DiskUsage;
 
 const FILTERS: &[&str] = &[

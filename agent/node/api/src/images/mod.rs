@@ -18,8 +18,8 @@ use hyper::StatusCode;
 use skep_backend::{ContainerFiles, Event, EventKind, Events, Images, Peers, SwarmImages};
 use skep_base::error::{Error, Result};
 use skep_control::distribution::copies::Removal;
-use skep_control::model::Labels;
 use skep_images::{Platform, PruneReport, Removed, Store};
+use skep_model::Labels;
 use skep_types::image::PruneResponse;
 use std::cell::RefCell;
 

@@ -9,9 +9,9 @@ use crate::http::router::{RouteTarget, Router};
 use skep_backend::{Images, SwarmImages, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_control::engine::Contact;
-use skep_control::model::{self, NodeDescription, Placement};
-use skep_images::registry::Login;
 use skep_images::{Platform, Reference, Store};
+use skep_model::{NodeDescription, Placement};
+use skep_registry::Login;
 use skep_types::image::ProgressMessage;
 use smol::channel::{Sender, bounded};
 use std::collections::BTreeSet;
@@ -51,7 +51,7 @@ async fn prefetch<B: SwarmImages + SwarmView>(call: Call<B>) -> Result<Reply> {
     })?;
     let image = resolved.image;
     let needs_pull = resolved.is_only_in_registry;
-    let platforms = image.platforms.iter().map(|p| model::Platform {
+    let platforms = image.platforms.iter().map(|p| skep_model::Platform {
         architecture: p.architecture.clone(),
         os: p.os.clone(),
     });
@@ -117,9 +117,10 @@ async fn pull_for_nodes<B: Images>(
         .map(|(description, _)| node_platform(description))
         .collect();
     let name = name.to_owned();
+    let registries = node.registries().clone();
     with_store(node, move |store| {
         let all = platforms.iter().map(|platform| {
-            let pulled = pull(store, &name, platform, login.as_ref());
+            let pulled = pull(&registries, store, &name, platform, login.as_ref());
             pulled.inspect_err(|reason| log::info!("image {name} for {platform}: {reason}"))
         });
         let (succeeded, failed): (Vec<_>, Vec<_>) = all.partition(Result::is_ok);
@@ -142,12 +143,13 @@ fn node_platform(description: &NodeDescription) -> Platform {
 }
 
 fn pull(
+    registries: &skep_registry::Registries,
     store: &Store,
     name: &str,
     platform: &Platform,
     login: Option<&Login>,
 ) -> skep_images::Result<()> {
-    let pulled = store.pull(name, Some(platform), login, &mut |_| Ok(()))?;
+    let pulled = registries.pull(store, name, Some(platform), login, &mut |_| Ok(()))?;
     if pulled.was_brought {
         Ok(())
     } else {

@@ -11,8 +11,9 @@ use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use skep_backend::{Events, Images, SwarmImages};
 use skep_base::error::{Error, Kind, Result};
-use skep_images::registry::{Login, Pulled, Pushed, RegistryFailure, Step, Transfer};
-use skep_images::{Digest, Distribution, Platform, Reference, Store};
+use skep_images::transfer::{Pulled, Pushed, Step, Transfer};
+use skep_images::{Digest, Distribution, Platform, Reference};
+use skep_registry::{Login, RegistryFailure};
 use skep_types::image::{DistributionInspect, ProgressDetail, ProgressMessage, PushResult};
 use skep_types::system::AuthResponse;
 use smol::channel::{Receiver, bounded};
@@ -48,7 +49,8 @@ async fn login<B: Images>(mut call: Call<B>) -> Result<Reply> {
     let mut login: Login =
         serde_json::from_slice(&bytes).map_err(|e| Error::invalid(format!("invalid JSON: {e}")))?;
     login.open();
-    with_store(&call.node, move |store| store.registries().check(&login)).await?;
+    let registries = call.node.registries().clone();
+    skep_base::threads::unblock(move || registries.check(&login)).await?;
     Ok(response::json(&AuthResponse {
         status: "Login Succeeded".to_owned(),
         ..AuthResponse::default()
@@ -88,8 +90,9 @@ pub(super) async fn resolve<B: SwarmImages>(
         in_swarm => in_swarm.map(|(image, _)| image),
     };
     let reference = name.clone();
+    let registries = node.registries().clone();
     let in_registry = with_store(node, move |store| {
-        Ok(store.try_query_registry(&reference, login.as_ref()))
+        Ok(registries.query(store, &reference, login.as_ref()))
     });
     match (in_swarm, in_registry.await.map_err(|error| (error, None))?) {
         (Ok(in_swarm), Ok(in_registry))
@@ -151,11 +154,10 @@ pub(super) async fn pull<B: Events + SwarmImages>(call: Call<B>) -> Result<Reply
     let reference: Reference = name.parse()?;
     let login = call.login()?;
     let node = call.node.clone();
-    let store = call.node.images().clone();
     try_stream_lines(move |emit| {
         let wants_all = reference.tag.is_none() && reference.digest.is_none();
         let names = if wants_all {
-            list_tags(&store, &reference, login.as_ref(), emit)?
+            list_tags(&node, &reference, login.as_ref(), emit)?
         } else {
             vec![reference]
         };
@@ -171,13 +173,14 @@ pub(super) async fn pull<B: Events + SwarmImages>(call: Call<B>) -> Result<Reply
 
 /// Lists the repository's tags. If that fails and this node has `latest`, returns only that tag, so
 /// that [`pull_one`] reports the registry's state.
-fn list_tags(
-    store: &Store,
+fn list_tags<B: Images>(
+    node: &B,
     reference: &Reference,
     login: Option<&Login>,
     emit: &mut dyn FnMut(ProgressMessage) -> bool,
 ) -> Result<Vec<Reference>> {
-    match store.registries().tags(reference, login) {
+    let store = node.images();
+    match node.registries().tags(reference, login) {
         Err(failure) if store.resolve(&reference.to_string(), None).is_ok() => {
             let status = format!("Cannot list the tags, so only latest is pulled: {failure}");
             emit(ProgressMessage::status(status));
@@ -210,7 +213,9 @@ fn pull_one<B: SwarmImages>(
         }
     };
     let familiar = reference.familiar();
-    let pulled = store.try_pull(&name, platform, login, &mut on_progress);
+    let pulled = node
+        .registries()
+        .pull(store, &name, platform, login, &mut on_progress);
     let warning = pulled
         .as_ref()
         .ok()
@@ -263,7 +268,7 @@ fn pull_from_peers<B: SwarmImages>(
     name: &str,
     platform: Option<&Platform>,
     failure: &RegistryFailure,
-    on_progress: &mut skep_images::registry::Progress<'_>,
+    on_progress: &mut skep_images::transfer::Progress<'_>,
 ) -> Result<Digest> {
     let (sender, updates) = bounded(1);
     let transfer = node.fetch_image(name, platform.cloned(), sender);
@@ -289,7 +294,7 @@ fn pull_from_peers<B: SwarmImages>(
 pub(super) async fn with_progress(
     transfer: impl Future<Output = Result<()>>,
     updates: Receiver<Transfer>,
-    on_progress: &mut skep_images::registry::Progress<'_>,
+    on_progress: &mut skep_images::transfer::Progress<'_>,
 ) -> Result<()> {
     let forward = async {
         while let Ok(update) = updates.recv().await {
@@ -329,6 +334,7 @@ async fn push<B: Events + Images>(call: Call<B>) -> Result<Reply> {
         }
         _ => vec![reference.clone()],
     };
+    let registries = call.node.registries().clone();
     try_stream_lines(move |emit| {
         let repository = reference.repository();
         let mut title = Some(ProgressMessage::status(format!(
@@ -338,7 +344,7 @@ async fn push<B: Events + Images>(call: Call<B>) -> Result<Reply> {
             let mut progress = ProgressThrottle::default();
             let text = name.to_string();
             let platform = platform.as_ref();
-            let pushed = store.push(&text, platform, login.as_ref(), &mut |update| {
+            let pushed = registries.push(&store, &text, platform, login.as_ref(), &mut |update| {
                 let is_connected = title.take().is_none_or(&mut *emit);
                 let line = progress.line(&PUSH_STATUS, &update);
                 if is_connected && line.is_none_or(&mut *emit) {

@@ -1,8 +1,8 @@
 //! Converts the image store's records to response bodies, for the client's API version. No I/O.
 
 use crate::time::parse_timestamp;
-use skep_control::model::WallTime;
 use skep_images::{ContainerDefaults, Image, ImageSummary, LayerStep, Removed};
+use skep_model::WallTime;
 use skep_types::container::GraphDriver;
 use skep_types::image::{
     self as body, DeleteItem, HistoryEntry, ImageDefaults, ImageInspect, NOT_COMPUTED,

@@ -14,10 +14,10 @@ use hyper::Method;
 use skep_backend::{ContainerLifecycle, Containers, Networks, Peers, RemoveOptions, SwarmRequests};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::{Request, RequestReply};
-use skep_control::model::{
+use skep_control::request::AttachRequest;
+use skep_model::{
     Address, ContainerCreate, ContainerId, EndpointSettings, Network, NetworkId, NodeId,
 };
-use skep_control::request::AttachRequest;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 

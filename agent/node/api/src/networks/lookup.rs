@@ -3,7 +3,7 @@
 use crate::proxy;
 use skep_backend::{NetworkSnapshot, Networks, Peers, SwarmView};
 use skep_base::error::{Error, Result};
-use skep_control::model::{Network, NetworkId};
+use skep_model::{Network, NetworkId};
 use std::collections::BTreeMap;
 
 /// Node-to-node route for swarm networks.

@@ -18,7 +18,7 @@ use skep_backend::{
 };
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::{Request, RequestReply};
-use skep_control::model::{Network, NetworkId, NetworkSpec};
+use skep_model::{Network, NetworkId, NetworkSpec};
 use skep_types::network::{
     self, ConnectRequest, CreateResponse, DisconnectRequest, Endpoint, Ipam, PruneResponse,
 };
@@ -357,7 +357,7 @@ fn endpoint_body(member: &NetworkMember) -> Endpoint {
 mod tests {
     use super::*;
     use serde_json::json;
-    use skep_control::model::IpamConfig;
+    use skep_model::IpamConfig;
 
     fn network(id: &str, name: &str, scope: &str) -> NetworkSnapshot {
         let spec = NetworkSpec {

@@ -4,7 +4,7 @@
 use skep_backend::NetworkSnapshot;
 use skep_control::discovery::{ServiceRoute, endpoint_id};
 use skep_control::engine::View;
-use skep_control::model::{Address, ContainerId, NetworkId, NodeId};
+use skep_model::{Address, ContainerId, NetworkId, NodeId};
 use skep_types::network::{Peer, Service, Task, TaskInfo};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -18,7 +18,7 @@ use hyper::header::HeaderValue;
 use skep_backend::{Peers, SwarmView, System};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Contact, View};
-use skep_control::model::NodeId;
+use skep_model::NodeId;
 use skep_types::routing::{NODE_HEADER, ON_NODE_PREFIX};
 
 /// The node that a request's path names.

@@ -15,7 +15,7 @@ use serde_json::Value;
 use skep_backend::{Leadership, Peers, SwarmState};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::Contact;
-use skep_control::error::{LOCKED, NO_LEADER};
+use skep_model::error::{LOCKED, NO_LEADER};
 use smol::future::FutureExt as _;
 use std::time::{Duration, Instant};
 

@@ -15,7 +15,7 @@ use skep_backend::{Container, Containers, Leadership, Peers, RemoteTask, System}
 use skep_base::error::{Error, Kind, Result};
 use skep_base::mutex::lock;
 use skep_control::engine::Contact;
-use skep_control::model::CONTAINER_NAME_LABEL;
+use skep_model::CONTAINER_NAME_LABEL;
 use skep_types::routing::Place;
 use std::collections::VecDeque;
 use std::sync::Mutex;

@@ -20,7 +20,7 @@ use skep_backend::{Containers, Peers, Replicas, SwarmView, System, Volumes};
 use skep_base::error::{Error, Kind, Result};
 use skep_base::threads::spawn;
 use skep_control::engine::{Contact, View};
-use skep_control::model::NodeId;
+use skep_model::NodeId;
 use skep_types::routing::{OBJECTS, RESOLVE_HEADER, SERVICES};
 use std::time::Duration;
 

@@ -11,9 +11,9 @@ use hyper::header::HeaderValue;
 use skep_backend::{Backups, Peers, SwarmRequests, SwarmState, SwarmView, System};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Contact, Request, RequestReply, View};
-use skep_control::error::LOCKED;
 use skep_control::request::SwarmRestore;
 use skep_control::state::{BACKUP_BYTES_MAX, Backup};
+use skep_model::error::LOCKED;
 use skep_types::backup::{BACKUP_PATH, POSITION_PATH, Position, RESTORE_PATH, UNCONFIRMED_HEADER};
 use std::time::{Duration, Instant};
 

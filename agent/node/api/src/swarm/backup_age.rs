@@ -7,9 +7,9 @@ use crate::http::router::Router;
 use skep_backend::{SwarmRequests, SwarmView};
 use skep_base::error::Result;
 use skep_control::engine::Request;
-use skep_control::model::WallTime;
-use skep_control::model::backup::{CompleteBackup, LastBackup};
 use skep_control::view::VolumeLocation;
+use skep_model::WallTime;
+use skep_model::backup::{CompleteBackup, LastBackup};
 use skep_types::backup::{BackupAge, LATEST_PATH};
 
 pub(super) fn routes<B: SwarmRequests>(router: &mut Router<B>) {

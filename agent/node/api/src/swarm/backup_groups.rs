@@ -1,7 +1,7 @@
 //! Decides which volumes and paths a backup takes at one instant. Those are a *group*.
 
-use skep_control::model::{STACK_LABEL, ServiceSpec};
 use skep_control::state::uses_saved;
+use skep_model::{STACK_LABEL, ServiceSpec};
 use skep_types::backup::ListedVolume;
 use std::collections::BTreeSet;
 

@@ -16,12 +16,12 @@ use serde::{Deserialize, Serialize};
 use skep_backend::{Backups, Peers, Volumes};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Contact, View};
-use skep_control::model::backup::{DataPlace, SavedVolume};
-use skep_control::model::identity::DataCopy;
-use skep_control::model::project_files::ProjectFiles;
-use skep_control::model::replication::ReplicatedVolume;
-use skep_control::model::{Labels, NodeId, STACK_LABEL, ServiceSpec, WallTime};
 use skep_control::state::{read_only_sources, uses_saved};
+use skep_model::backup::{DataPlace, SavedVolume};
+use skep_model::identity::DataCopy;
+use skep_model::project_files::ProjectFiles;
+use skep_model::replication::ReplicatedVolume;
+use skep_model::{Labels, NodeId, STACK_LABEL, ServiceSpec, WallTime};
 use skep_types::backup::{
     ContainerFiles, FoundPath, FoundSource, INVENTORY_PATH, Inventory, ListedVolume, Measured,
     MissingVolume,

@@ -3,10 +3,10 @@
 //! Invariant: whatever a container sees now, and would not see after a restore, has a sentence here.
 //! Temporary files, and the paths of a board's own system, are no such thing.
 
-use skep_control::model::backup::{BoundPath, SavedVolume};
-use skep_control::model::project_files::ProjectFiles;
-use skep_control::model::{STACK_LABEL, ServiceSpec, is_one_off};
 use skep_control::state::mounts_of_saved;
+use skep_model::backup::{BoundPath, SavedVolume};
+use skep_model::project_files::ProjectFiles;
+use skep_model::{STACK_LABEL, ServiceSpec, is_one_off};
 use skep_types::backup::{
     ContainerFiles, Inventory, ListedVolume, Measured, Omission, READ_ONLY_LABEL,
 };

@@ -2,8 +2,8 @@
 
 use super::backup_omissions::{LeftOut, Reason};
 use skep_base::error::Error;
-use skep_control::model::backup::{BoundPath, DataPlace, SavedVolume, name_of_path};
-use skep_control::model::{Labels, STACK_LABEL, WallTime};
+use skep_model::backup::{BoundPath, DataPlace, SavedVolume, name_of_path};
+use skep_model::{Labels, STACK_LABEL, WallTime};
 use skep_types::backup::{FoundPath, Inventory, ListedVolume, MissingVolume};
 use std::collections::BTreeMap;
 use std::path::Path;

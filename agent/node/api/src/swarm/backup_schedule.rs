@@ -10,7 +10,7 @@ use crate::http::router::Router;
 use skep_backend::{SwarmRequests, SwarmView};
 use skep_base::error::Result;
 use skep_control::engine::Request;
-use skep_control::model::nightly::{BACKUPS_DIR, NightlyBackup, NightlyRequest, Schedule, is_url};
+use skep_model::nightly::{BACKUPS_DIR, NightlyBackup, NightlyRequest, Schedule, is_url};
 use skep_types::backup::Inventory;
 use skep_types::nightly::{SCHEDULE_PATH, ScheduleChange, ScheduleStatus};
 use std::path::Path;

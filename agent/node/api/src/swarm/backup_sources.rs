@@ -4,10 +4,10 @@
 //! Invariant: each is taken, because it is in a project's directory, or is named as left out.
 
 use super::backup_omissions::{LeftOut, Reason};
-use skep_control::model::backup::DataPlace;
-use skep_control::model::project_files::ProjectFiles;
-use skep_control::model::{NodeId, STACK_LABEL};
 use skep_control::state::{State, read_only_sources};
+use skep_model::backup::DataPlace;
+use skep_model::project_files::ProjectFiles;
+use skep_model::{NodeId, STACK_LABEL};
 use skep_types::backup::{FoundPath, FoundSource, Inventory, READ_ONLY_LABEL};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -8,8 +8,8 @@ use hyper::StatusCode;
 use skep_backend::{JoinRequest, Membership, SwarmRequests, SwarmView, System, format_unlock_key};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Request, RequestReply};
-use skep_control::model::{Cluster, ClusterSpec, NodeRole, TlsDescription};
 use skep_control::request::SwarmInit;
+use skep_model::{Cluster, ClusterSpec, NodeRole, TlsDescription};
 use skep_types::swarm::{self, JoinTokens, Swarm, UnlockKey};
 
 pub(super) fn routes<B: Membership + SwarmRequests + System>(router: &mut Router<B>) {

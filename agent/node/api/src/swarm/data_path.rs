@@ -11,7 +11,7 @@ use skep_base::error::{Error, Result};
 use skep_base::threads;
 use skep_base::vxlan_probe::Probe;
 use skep_control::discovery::NodeRoute;
-use skep_control::model::NodeId;
+use skep_model::NodeId;
 use skep_types::data_path::{DATA_PATH_NODES_MAX, DATA_PATH_ROUTE, PathTest};
 use smol::Timer;
 use std::collections::BTreeMap;

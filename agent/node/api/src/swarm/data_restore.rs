@@ -12,8 +12,8 @@ use skep_backend::{Backend, SwarmRequests, SwarmView};
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::{Request, View};
-use skep_control::model::TaskState;
-use skep_control::model::data_restore::{
+use skep_model::TaskState;
+use skep_model::data_restore::{
     DataRestore, RestoreOrder, RestorePart, RestorePlan, RestoreStep, StepAnswer,
 };
 use skep_types::backup::{

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use skep_backend::{Events, Peers, System};
 use skep_base::error::{Error, Result};
 use skep_base::{machine, threads};
-use skep_control::model::{NodeId, WallTime};
+use skep_model::{NodeId, WallTime};
 use skep_types::machine::{NodeReport, VITALS_NODES_MAX, Vitals};
 use std::collections::BTreeMap;
 use std::time::Duration;

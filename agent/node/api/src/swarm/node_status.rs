@@ -9,7 +9,7 @@ use crate::http::router::Router;
 use skep_backend::SwarmView;
 use skep_base::error::Result;
 use skep_control::gossip::Body;
-use skep_control::model::NodeId;
+use skep_model::NodeId;
 use skep_types::node::{GossipStatus, ImageInventory, Listener, Load, TaskCounts};
 
 pub(super) fn routes<B: SwarmView>(router: &mut Router<B>) {
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
     use skep_control::gossip::{Condition, Images, Load};
-    use skep_control::model::Listener;
+    use skep_model::Listener;
 
     fn status_json(node: &NodeId, is_up: bool, body: &Body) -> Value {
         serde_json::to_value(status_body(node, is_up, body)).unwrap()

@@ -9,8 +9,8 @@ use hyper::StatusCode;
 use skep_backend::{SwarmRequests, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Request, RequestReply, View};
-use skep_control::model::{Node, NodeSpec};
 use skep_control::view::{ManagerStatus, NodeStatus};
+use skep_model::{Node, NodeSpec};
 use skep_types::node::{self, PruneResponse, role_name};
 
 const FILTERS: &[&str] = &["id", "label", "membership", "name", "node.label", "role"];
@@ -149,8 +149,8 @@ pub(super) fn node_body(member: NodeWithStatus) -> node::Node {
 mod tests {
     use super::*;
     use serde_json::json;
-    use skep_control::model::{NodeRole, NodeState};
     use skep_control::view::Reachability;
+    use skep_model::{NodeRole, NodeState};
 
     fn node() -> Node {
         let mut node = Node {

@@ -8,8 +8,8 @@ use super::{read_state, redact};
 use serde_json::Value;
 use skep_backend::SwarmView;
 use skep_base::error::{Error, Result};
-use skep_control::model::{Meta, NodeSpec, STOPPED_LABEL, ServiceSpec};
 use skep_control::request::insert_defaults;
+use skep_model::{Meta, NodeSpec, STOPPED_LABEL, ServiceSpec};
 
 pub(super) fn service_refusal(name: &str) -> Error {
     Error::forbidden(format!(

@@ -1,7 +1,7 @@
 //! Redacts the parts of specs that readers, operators and workers with `read` access must not see.
 
 use skep_backend::Container;
-use skep_control::model::{HOOKS_LABEL, Mount, Service, Task, TaskSpec};
+use skep_model::{HOOKS_LABEL, Mount, Service, Task, TaskSpec};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -11,7 +11,7 @@ use hyper::StatusCode;
 use skep_backend::{SwarmRequests, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Request, RequestReply};
-use skep_control::model::{FileKind, FileSpec, StoredFile};
+use skep_model::{FileKind, FileSpec, StoredFile};
 use skep_types::secret::{CreateResponse, Secret, Spec};
 
 const FILTERS: &[&str] = &["id", "label", "name", "names"];

@@ -8,7 +8,7 @@ use hyper::Method;
 use skep_backend::{Peers, SwarmRequests};
 use skep_base::error::Result;
 use skep_control::engine::Request;
-use skep_control::model::ServiceSpec;
+use skep_model::ServiceSpec;
 use skep_types::service::Service;
 
 /// The leader refuses an edit of a spec that has changed since it was read.

@@ -11,9 +11,9 @@ use serde_json::Value;
 use skep_backend::{SwarmRequests, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Request, RequestReply};
-use skep_control::model::{RegistryLogin, Service, ServiceSpec, UpdateStatus};
 use skep_control::request::insert_defaults;
 use skep_control::view::ServiceCounts;
+use skep_model::{RegistryLogin, Service, ServiceSpec, UpdateStatus};
 use skep_types::service::{self as types, CreateResponse, Port, UpdateResponse};
 
 const FILTERS: &[&str] = &["id", "label", "mode", "name", "runtime"];
@@ -78,7 +78,7 @@ pub(super) fn spec_warnings(spec: &ServiceSpec) -> Result<Vec<String>> {
     }
     for network in &spec.task_template.networks {
         warnings.extend(skep_backend::endpoint_options::check(
-            &skep_control::model::EndpointSettings {
+            &skep_model::EndpointSettings {
                 driver_opts: network.driver_opts.clone(),
                 ..Default::default()
             },
@@ -118,10 +118,7 @@ fn with_login<B>(call: &Call<B>, image: &str, request: Request) -> Result<Reques
     Ok(Request::WithLogin { login, request })
 }
 
-pub(super) fn stored_login(
-    login: skep_images::registry::Login,
-    image: &str,
-) -> Result<RegistryLogin> {
+pub(super) fn stored_login(login: skep_registry::Login, image: &str) -> Result<RegistryLogin> {
     let login = serde_json::to_vec(&bind_to_registry(login, image));
     login
         .map(RegistryLogin)
@@ -130,10 +127,7 @@ pub(super) fn stored_login(
 
 /// Binds credentials to the image's registry. Clients may omit the server address or send any
 /// value, and a later image may come from another registry.
-fn bind_to_registry(
-    mut login: skep_images::registry::Login,
-    image: &str,
-) -> skep_images::registry::Login {
+fn bind_to_registry(mut login: skep_registry::Login, image: &str) -> skep_registry::Login {
     if let Ok(image) = image.parse::<skep_images::Reference>() {
         login.serveraddress = image.domain;
     }
@@ -296,7 +290,7 @@ mod tests {
     use super::*;
     use crate::swarm::to_json;
     use serde_json::json;
-    use skep_control::model::{EndpointSpec, PortConfig, UpdateState, WallTime};
+    use skep_model::{EndpointSpec, PortConfig, UpdateState, WallTime};
 
     fn service() -> Service {
         let mut service = Service {
@@ -323,7 +317,7 @@ mod tests {
     #[test]
     fn a_login_is_bound_to_the_registry_of_its_image() {
         let server_for = |address: &str, image: &str| {
-            let login = skep_images::registry::Login {
+            let login = skep_registry::Login {
                 serveraddress: address.into(),
                 ..Default::default()
             };

@@ -12,8 +12,8 @@ use skep_backend::{Leadership, Peers, SiteLeader, SwarmRequests};
 use skep_base::error::{Error, Result};
 use skep_channel::ORDER_BYTES_MAX;
 use skep_control::engine::Request;
-use skep_control::error::NO_LEADER;
-use skep_control::model::site::SiteRequest;
+use skep_model::error::NO_LEADER;
+use skep_model::site::SiteRequest;
 use skep_types::site::{BLOB_PATH, ORDER_PATH, REPORT_PATH, SITE_PATH, STATUS_PATH};
 
 /// The largest enrolment, in bytes. A real one has about 400.

@@ -3,7 +3,7 @@
 use super::to_json;
 use crate::http::omitempty::without_empty;
 use serde_json::{Map, Value, json};
-use skep_control::model::{
+use skep_model::{
     CredentialSpec, DnsConfig, Labels, Limits, Placement, ResourceRequirements, Resources,
     ServiceSpec, TaskSpec,
 };
@@ -138,8 +138,8 @@ fn fill(field: &mut String, default: &str) {
 mod tests {
     use super::*;
     use crate::http::request::parse_json;
-    use skep_control::model::ReplicatedService;
     use skep_control::request::insert_defaults;
+    use skep_model::ReplicatedService;
 
     fn spec() -> ServiceSpec {
         let mut spec = ServiceSpec {

@@ -12,10 +12,10 @@ use crate::proxy;
 use skep_backend::{Peers, Stacks, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_bundle::passphrase::PASSPHRASE_BYTES_MAX;
-use skep_control::model::project_files::ProjectFiles;
-use skep_control::model::stack::{StackDeploy, StackHistory, StackRequest};
-use skep_control::model::{FileKind, FileSpec};
-use skep_images::registry::Login;
+use skep_model::project_files::ProjectFiles;
+use skep_model::stack::{StackDeploy, StackHistory, StackRequest};
+use skep_model::{FileKind, FileSpec};
+use skep_registry::Login;
 use skep_types::stack::{CHECK_SECRETS_PATH, Deploy, SealedSecrets, Stack};
 
 pub(super) fn routes<B: Stacks + SwarmView>(router: &mut Router<B>) {

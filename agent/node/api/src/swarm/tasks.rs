@@ -11,10 +11,8 @@ use serde_json::Value;
 use skep_backend::SwarmView;
 use skep_base::error::Result;
 use skep_control::engine::View;
-use skep_control::model::{
-    Driver, Labels, Network, NetworkId, NodeId, ServiceId, Task, TaskStatus,
-};
 use skep_control::plan::RevisionComparer;
+use skep_model::{Driver, Labels, Network, NetworkId, NodeId, ServiceId, Task, TaskStatus};
 use skep_types::task as types;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -278,7 +276,7 @@ fn attachments(
 mod tests {
     use super::*;
     use serde_json::json;
-    use skep_control::model::{
+    use skep_model::{
         ContainerStatus, GenericResource, Meta, NamedResource, Revision, TaskState, WallTime,
         task_name,
     };

@@ -13,15 +13,13 @@ use crate::http::router::{RouteTarget, Router};
 use skep_backend::{Peers, Replicas, Volumes};
 use skep_base::error::{Error, Result};
 use skep_control::engine::View;
-use skep_control::format::shell_word;
-use skep_control::model::NodeId;
-use skep_control::model::backup::{BackupLog, DataPlace, LoggedBackup};
-use skep_control::model::replication::{
-    Failover, FailoverLog, ReleaseLog, ReplicatedVolume, WaysBack,
-};
-use skep_control::model::stack::{StackHistory, StackRevision};
 use skep_control::state::State;
+use skep_model::NodeId;
+use skep_model::backup::{BackupLog, DataPlace, LoggedBackup};
+use skep_model::replication::{Failover, FailoverLog, ReleaseLog, ReplicatedVolume, WaysBack};
+use skep_model::stack::{StackHistory, StackRevision};
 use skep_types::timeline::{Entry, EntryKind, Timeline};
+use skep_units::shell_word;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) fn routes<B: Peers + Replicas + Volumes>(router: &mut Router<B>) {

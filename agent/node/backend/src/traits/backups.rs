@@ -2,8 +2,8 @@
 
 use crate::{ExportStream, Handle, RestoreProgress, RestoreWithVolumes, VolumeUpload};
 use skep_base::error::Result;
-use skep_control::model::backup::{BoundPath, HeldCopy};
-use skep_control::model::identity::DataCopy;
+use skep_model::backup::{BoundPath, HeldCopy};
+use skep_model::identity::DataCopy;
 use skep_types::backup::{ContainerFiles, FoundPath, FoundSource, Measured, Replacement};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

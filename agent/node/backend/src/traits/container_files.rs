@@ -2,8 +2,8 @@
 
 use crate::{ArchivePutOptions, ByteStream, Change, Handle, PathStat, Reader};
 use skep_base::error::Result;
-use skep_control::model::Config;
 use skep_images::ImportOptions;
+use skep_model::Config;
 use skep_types::container::{FetchedFile, WrittenFiles};
 
 /// A container's file system.

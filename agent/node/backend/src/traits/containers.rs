@@ -2,7 +2,7 @@
 
 use crate::{Container, ContainerUpdate, ExitFuture, Handle, RemoveOptions, Stats, WaitCondition};
 use skep_base::error::Result;
-use skep_control::model::{ContainerCreate, ContainerId};
+use skep_model::{ContainerCreate, ContainerId};
 
 /// Lists and inspects containers.
 pub trait Containers: Handle {

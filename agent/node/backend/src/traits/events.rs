@@ -2,7 +2,7 @@
 
 use crate::{Event, EventSubscription, Handle};
 use skep_base::error::Result;
-use skep_control::model::WallTime;
+use skep_model::WallTime;
 use skep_types::history::{HistoryQuery, NodeHistory};
 
 /// This node's events and its history.

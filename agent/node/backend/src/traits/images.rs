@@ -4,7 +4,7 @@ use crate::Handle;
 use skep_base::error::Result;
 use skep_control::distribution::copies::Removal;
 use skep_control::engine::Contact;
-use skep_images::registry::Transfer;
+use skep_images::transfer::Transfer;
 use skep_images::{Digest, Distribution, ImageUse, Platform, Store};
 use skep_types::bundle::LatestLoad;
 use skep_types::image_copies::ImageCopies;
@@ -14,6 +14,8 @@ use smol::channel::Sender;
 pub trait Images: Handle {
     /// The image store; cheap to clone, but its calls block (use `unblock`).
     fn images(&self) -> &Store;
+    /// This node's access to registries; cheap to clone, and its calls block too.
+    fn registries(&self) -> &skep_registry::Registries;
     /// Returns the images used by containers, running or not.
     fn images_in_use(&self) -> later!(Vec<ImageUse>);
     /// Verifies this node's images. Returns false if that continues in the background.

@@ -2,7 +2,7 @@
 
 use crate::Handle;
 use skep_base::error::Result;
-use skep_control::model::WallTime;
+use skep_model::WallTime;
 use skep_types::machine::{ClockChange, Shutdown};
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 
 use crate::{Handle, NetworkSnapshot};
 use skep_base::error::Result;
-use skep_control::model::{EndpointSettings, Network, NetworkId, NetworkSpec};
+use skep_model::{EndpointSettings, Network, NetworkId, NetworkSpec};
 
 /// This node's networks.
 pub trait Networks: Handle {

@@ -2,8 +2,8 @@
 
 use crate::Handle;
 use skep_base::error::Result;
-use skep_control::model::UpgradeReport;
-use skep_control::model::os::{OsInventory, OsOrder};
+use skep_model::UpgradeReport;
+use skep_model::os::{OsInventory, OsOrder};
 use skep_types::os::{ShellFrame, ShellRequest};
 use smol::channel::{Receiver, Sender};
 

@@ -2,10 +2,10 @@
 
 use crate::{ExportStream, Handle};
 use skep_base::error::Result;
-use skep_control::model::replication::{
+use skep_model::replication::{
     ReplicatedVolume, RestorePoint, RestoreRequest, VolumeReply, VolumeRequest,
 };
-use skep_control::model::stack::StackReport;
+use skep_model::stack::StackReport;
 use skep_types::replication::{PointCheck, SyncedCopy};
 use skep_types::system::CopyUsage;
 use std::collections::BTreeMap;

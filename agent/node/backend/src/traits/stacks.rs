@@ -2,7 +2,7 @@
 
 use crate::Handle;
 use skep_base::error::Result;
-use skep_control::model::stack::{StackReport, StackRequest};
+use skep_model::stack::{StackReport, StackRequest};
 use std::collections::BTreeMap;
 
 /// Stacks, and the bundles that carry them.

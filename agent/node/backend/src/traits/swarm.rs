@@ -3,7 +3,7 @@
 use crate::{Handle, JoinRequest};
 use skep_base::error::Result;
 use skep_control::engine::{Request, RequestReply, View};
-use skep_control::model::{Cluster, TlsDescription};
+use skep_model::{Cluster, TlsDescription};
 
 /// Reads the cluster state as this node knows it.
 pub trait SwarmView: Handle {

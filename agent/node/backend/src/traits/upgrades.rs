@@ -2,7 +2,7 @@
 
 use crate::Handle;
 use skep_base::error::Result;
-use skep_control::model::{UpgradeOrder, UpgradeReport};
+use skep_model::{UpgradeOrder, UpgradeReport};
 
 /// This agent's part in an upgrade.
 pub trait Upgrades: Handle {

@@ -3,8 +3,8 @@
 use super::Node;
 use skep_backend::{ArchivePutOptions, ByteStream, Change, ContainerFiles, PathStat, Reader};
 use skep_base::error::Result;
-use skep_control::model::Config;
 use skep_images::ImportOptions;
+use skep_model::Config;
 use skep_types::container::{FetchedFile, WrittenFiles};
 
 impl ContainerFiles for Node {

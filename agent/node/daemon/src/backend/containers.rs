@@ -6,7 +6,7 @@ use skep_backend::{
     WaitCondition,
 };
 use skep_base::error::Result;
-use skep_control::model::{ContainerCreate, ContainerId};
+use skep_model::{ContainerCreate, ContainerId};
 
 impl Containers for Node {
     async fn containers(&self, sizes: bool) -> Vec<Container> {

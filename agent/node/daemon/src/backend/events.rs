@@ -3,7 +3,7 @@
 use super::Node;
 use skep_backend::{Event, EventSubscription, Events};
 use skep_base::error::Result;
-use skep_control::model::WallTime;
+use skep_model::WallTime;
 use skep_types::history::{HistoryQuery, NodeHistory};
 
 impl Events for Node {

@@ -5,7 +5,7 @@ use skep_backend::{Images, SwarmImages};
 use skep_base::error::Result;
 use skep_control::distribution::copies::Removal;
 use skep_control::engine::Contact;
-use skep_images::registry::Transfer;
+use skep_images::transfer::Transfer;
 use skep_images::{Digest, Distribution, ImageUse, Platform, Store};
 use skep_types::bundle::LatestLoad;
 use skep_types::image_copies::ImageCopies;
@@ -14,6 +14,10 @@ use smol::channel::Sender;
 impl Images for Node {
     fn images(&self) -> &Store {
         &self.subsystems.images
+    }
+
+    fn registries(&self) -> &skep_registry::Registries {
+        self.executor().registries()
     }
 
     async fn images_in_use(&self) -> Vec<ImageUse> {

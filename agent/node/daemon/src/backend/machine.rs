@@ -4,7 +4,7 @@ use super::Node;
 use skep_backend::Machine;
 use skep_base::error::Result;
 use skep_base::threads::unblock;
-use skep_control::model::WallTime;
+use skep_model::WallTime;
 use skep_types::machine::{ClockChange, Shutdown};
 use std::time::Duration;
 

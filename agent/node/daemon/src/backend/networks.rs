@@ -3,7 +3,7 @@
 use super::Node;
 use skep_backend::{NetworkSnapshot, Networks};
 use skep_base::error::Result;
-use skep_control::model::{EndpointSettings, Network, NetworkId, NetworkSpec};
+use skep_model::{EndpointSettings, Network, NetworkId, NetworkSpec};
 
 impl Networks for Node {
     async fn networks(&self) -> Vec<NetworkSnapshot> {

@@ -5,8 +5,8 @@ use crate::host::sharing::Sharing;
 use skep_backend::OperatingSystem;
 use skep_base::error::{Error, Result};
 use skep_base::threads::unblock;
-use skep_control::model::UpgradeReport;
-use skep_control::model::os::{OsInventory, OsOrder};
+use skep_model::UpgradeReport;
+use skep_model::os::{OsInventory, OsOrder};
 use skep_types::os::{ShellFrame, ShellRequest};
 use smol::channel::{Receiver, Sender};
 

@@ -4,10 +4,10 @@ use super::Node;
 use skep_backend::{ExportStream, Replicas};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Request, RequestReply};
-use skep_control::model::replication::{
+use skep_model::replication::{
     ReplicatedVolume, RestorePoint, RestoreRequest, VolumeReply, VolumeRequest,
 };
-use skep_control::model::stack::StackReport;
+use skep_model::stack::StackReport;
 use skep_types::replication::{PointCheck, SyncedCopy};
 use skep_types::system::CopyUsage;
 use std::collections::BTreeMap;

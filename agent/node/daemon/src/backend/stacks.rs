@@ -3,7 +3,7 @@
 use super::Node;
 use skep_backend::Stacks;
 use skep_base::error::Result;
-use skep_control::model::stack::{StackReport, StackRequest};
+use skep_model::stack::{StackReport, StackRequest};
 use std::collections::BTreeMap;
 
 impl Stacks for Node {

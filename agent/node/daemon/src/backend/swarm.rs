@@ -4,7 +4,7 @@ use super::Node;
 use skep_backend::{JoinRequest, Membership, SwarmRequests, SwarmView};
 use skep_base::error::Result;
 use skep_control::engine::{Request, RequestReply, View};
-use skep_control::model::{Cluster, TlsDescription};
+use skep_model::{Cluster, TlsDescription};
 
 impl SwarmView for Node {
     async fn view<T, F>(&self, read: F) -> T

@@ -3,7 +3,7 @@
 use super::Node;
 use skep_backend::Upgrades;
 use skep_base::error::Result;
-use skep_control::model::{UpgradeOrder, UpgradeReport};
+use skep_model::{UpgradeOrder, UpgradeReport};
 
 impl Upgrades for Node {
     async fn upgrade_agent(&self, order: UpgradeOrder) -> Result<UpgradeReport> {

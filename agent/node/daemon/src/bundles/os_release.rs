@@ -3,9 +3,9 @@
 use super::OwnSocket;
 use skep_bundle::passphrase::decrypt_with_any;
 use skep_client::routes::upgrades::NodeRollout;
-use skep_control::labels::BUNDLE_KEYS_LABEL;
-use skep_control::model::UpgradeProgress;
 use skep_images::bundle::{Bundle, PublicKey};
+use skep_model::UpgradeProgress;
+use skep_model::labels::BUNDLE_KEYS_LABEL;
 use skep_types::bundle::{Cause, Failure};
 use skep_types::os::OsUpload;
 use skep_types::upgrade::UpgradeState;

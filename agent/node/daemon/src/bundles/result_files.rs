@@ -7,8 +7,8 @@
 use super::Outcome;
 use rustix::fs::{Access, access};
 use skep_bundle::marker::{self, IN_SWARM, Marker};
-use skep_control::model::ClusterId;
 use skep_images::bundle::Bundle;
+use skep_model::ClusterId;
 use std::fs;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};

@@ -4,7 +4,7 @@
 //! So only the uptime dates an entry within its boot. This boot is anchored at the present, and an
 //! earlier one at the clock of its last entry, unless that contradicts the order of the boots.
 
-use skep_control::model::SECOND;
+use skep_model::SECOND;
 use skep_types::history::{Entry, HistoryQuery, NodeHistory};
 
 /// The start of 2025. A clock that shows less was never set.

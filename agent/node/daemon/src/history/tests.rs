@@ -1,7 +1,7 @@
 //! Tests of the history's file, folding and dates.
 
 use super::*;
-use skep_control::model::SECOND;
+use skep_model::SECOND;
 use skep_types::history::Witness;
 
 /// A time in 2027, in seconds.

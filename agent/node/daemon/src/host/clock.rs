@@ -5,7 +5,7 @@
 use super::sharing::Sharing;
 use skep_base::clock;
 use skep_base::error::{Error, Result};
-use skep_control::model::WallTime;
+use skep_model::WallTime;
 use skep_types::machine::ClockChange;
 use std::path::Path;
 

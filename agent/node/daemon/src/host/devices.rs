@@ -1,8 +1,8 @@
 //! Lists the node's devices under `/dev`, for use by the scheduler, and notices when one changes.
 
 use skep_base::reactor::Timer;
-use skep_control::model::{devices_label, is_device_advertised};
 use skep_executor::Executor;
+use skep_model::{devices_label, is_device_advertised};
 use std::fs;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;

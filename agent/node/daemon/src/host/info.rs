@@ -3,10 +3,8 @@
 use skep_backend::{Controllers, NodeInfo};
 use skep_base::error::Result;
 use skep_base::{disk, mirror};
-use skep_control::labels::{self, Scope};
-use skep_control::model::{
-    EngineDescription, NodeDescription, Platform, PluginDescription, Resources,
-};
+use skep_model::labels::{self, Scope};
+use skep_model::{EngineDescription, NodeDescription, Platform, PluginDescription, Resources};
 use skep_oci::KernelFeatures;
 use skep_provision::flags::{Flags, parse_generic_resources, parse_labels};
 use std::fs;
@@ -66,7 +64,7 @@ pub(crate) fn node_name(flags: &Flags) -> String {
             .to_string_lossy()
             .into_owned()
     };
-    skep_control::model::clean_name(&flags.node_name.clone().unwrap_or_else(hostname))
+    skep_model::clean_name(&flags.node_name.clone().unwrap_or_else(hostname))
 }
 
 /// Returns whether IPv4 forwarding is currently enabled. The network module enables it.

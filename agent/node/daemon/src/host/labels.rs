@@ -1,8 +1,8 @@
 //! The engine labels that the agent measures itself, and that can change while it runs.
 
 use super::devices;
-use skep_control::limits::MEMORY_LABEL;
-use skep_control::model::{CLOCK_LABEL, CLOCK_UNSET, DEVICES_LABEL, Labels, PAGE_SIZE_LABEL};
+use skep_model::labels::MEMORY_LABEL;
+use skep_model::{CLOCK_LABEL, CLOCK_UNSET, DEVICES_LABEL, Labels, PAGE_SIZE_LABEL};
 use std::fs;
 use std::path::Path;
 

@@ -15,9 +15,9 @@ use skep_control::distribution::authorization::{
     Entitlement, Grant, Verdict, may_grant_base_layer,
 };
 use skep_control::engine::{Contact, View};
-use skep_control::model::{Millis, NodeId, WORKER_ACCESS_REMEDY, WorkerAccess};
 use skep_control::wire::{Peer, StreamKind};
 use skep_images::{Digest, Reference, named_in};
+use skep_model::{Millis, NodeId, WORKER_ACCESS_REMEDY, WorkerAccess};
 use skep_transport::Stream;
 use smol::io::AsyncReadExt as _;
 use std::collections::BTreeSet;

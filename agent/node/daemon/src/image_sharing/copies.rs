@@ -13,8 +13,8 @@ use skep_base::threads::{spawn, unblock};
 use skep_control::distribution::copies::{Keepers, Order, Outcome, Status};
 use skep_control::distribution::needs::needed_images;
 use skep_control::engine::View;
-use skep_control::model::{NodeId, WorkerAccess};
 use skep_images::{Digest, Platform, Reference, unpacked};
+use skep_model::{NodeId, WorkerAccess};
 use skep_types::image_copies::ImageCopies;
 use smol::channel::bounded;
 use smol::future::or;
@@ -268,7 +268,7 @@ impl ImageSharing {
                 error: it
                     .failure
                     .map(|(node, error)| format!("{}: {error}", hostname(view, node))),
-                ..ImageCopies::of(it.image, it.architecture)
+                ..copies_of(it.image, it.architecture)
             });
             rows.collect()
         });
@@ -280,12 +280,9 @@ impl ImageSharing {
             .engine
             .view(|view| needed_images(view, authorization_name))
             .await;
-        let rows = images.values().flat_map(|image| {
-            image
-                .architectures
-                .iter()
-                .map(|it| ImageCopies::of(image, it))
-        });
+        let rows = images
+            .values()
+            .flat_map(|image| image.architectures.iter().map(|it| copies_of(image, it)));
         rows.collect()
     }
 }
@@ -310,4 +307,18 @@ fn to_outcome(error: Error) -> Outcome {
 fn gossip_prefixes(name: &str) -> Vec<u64> {
     let digest = name.parse::<Digest>();
     digest.map_or_else(|_| Vec::new(), |it| vec![it.start(), unpacked(&it).start()])
+}
+
+/// Describes a needed image, before its copies are known.
+fn copies_of(
+    image: &skep_control::distribution::needs::NeededImage,
+    architecture: &str,
+) -> ImageCopies {
+    ImageCopies {
+        image: image.reference.clone(),
+        architecture: architecture.to_owned(),
+        service: image.service.clone(),
+        is_current: image.is_current,
+        ..ImageCopies::default()
+    }
 }

@@ -11,13 +11,13 @@ use skep_base::error::{Error, Kind, Result};
 use skep_base::mutex::lock;
 use skep_base::threads::BackgroundDrop;
 use skep_control::engine::Contact;
-use skep_control::model::{IMAGE_OUT_OF_REACH, NodeId, PREFETCH_LABEL};
 use skep_executor::FetchEvent;
-use skep_images::registry::{Step, Transfer};
+use skep_images::transfer::{Step, Transfer};
 use skep_images::{
     Digest, Fetch, PART_BYTES, Partial, Platform, Reference, UNCOMPRESSED_RATIO_MAX,
     chunks_bytes_max, listed_bytes,
 };
+use skep_model::{IMAGE_OUT_OF_REACH, NodeId, PREFETCH_LABEL};
 use smol::channel::{Sender, bounded};
 use smol::future::or;
 use std::fmt;

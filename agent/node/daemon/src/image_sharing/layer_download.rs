@@ -12,9 +12,9 @@ use skep_base::threads::Task;
 use skep_control::distribution::scheduler::{
     DownloadAction, Downloader, PartRequest, PartResponse, PartSet,
 };
-use skep_control::model::NodeId;
 use skep_control::wire::StreamKind;
 use skep_images::{CHUNK_BYTES_MAX, Digest, PART_BYTES, Partial};
+use skep_model::NodeId;
 use skep_transport::Stream;
 use smol::Timer;
 use smol::channel::{Receiver, Sender, bounded};

@@ -6,7 +6,7 @@ use super::protocol::{ImageRequest, REQUEST_BYTES_MAX};
 use skep_base::clock::monotonic;
 use skep_base::mutex::lock;
 use skep_control::distribution::pull_lease::{PullDirective, PullStatus};
-use skep_control::model::NodeId;
+use skep_model::NodeId;
 use smol::future::or;
 use std::time::Duration;
 

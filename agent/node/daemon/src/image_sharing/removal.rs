@@ -11,8 +11,8 @@ use skep_base::threads::unblock;
 use skep_control::distribution::copies::Removal;
 use skep_control::distribution::needs::needed_images;
 use skep_control::engine::View;
-use skep_control::model::NodeId;
 use skep_images::Digest;
+use skep_model::NodeId;
 
 impl ImageSharing {
     /// Returns why this node must keep the image or tag `name`, or `None` if it may remove it now.

@@ -12,9 +12,9 @@ use skep_base::mutex::lock;
 use skep_control::distribution::scheduler::{
     Availability, PartRequest, PartResponse, PartSet, Seeder,
 };
-use skep_control::model::{Millis, NodeId, NodeRole};
 use skep_control::wire::Peer;
 use skep_images::{CHUNK_BYTES_MAX, Digest, Offer, PART_BYTES};
+use skep_model::{Millis, NodeId, NodeRole};
 use skep_transport::Stream;
 use smol::io::AsyncWriteExt as _;
 use std::io;

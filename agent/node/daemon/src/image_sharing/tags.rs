@@ -13,9 +13,9 @@ use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Result};
 use skep_base::threads::unblock;
 use skep_control::engine::Request;
-use skep_control::model::{ImageTag, NodeId, NodeRole, WORKER_ACCESS_REMEDY, WorkerAccess};
 use skep_control::wire::Peer;
 use skep_images::{Digest, Distribution, Reference};
+use skep_model::{ImageTag, NodeId, NodeRole, WORKER_ACCESS_REMEDY, WorkerAccess};
 use std::time::{Duration, Instant};
 
 /// Timeout for reading a record from the leader. A task may be waiting.

@@ -8,7 +8,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use skep_base::error::{Error, Result};
-use skep_control::model::NodeState;
+use skep_model::NodeState;
 use skep_types::condition::Conditions;
 use skep_types::machine::Vitals;
 use std::collections::BTreeMap;

@@ -2,7 +2,7 @@
 
 use super::*;
 use serde_json::json;
-use skep_control::model::NodeState;
+use skep_model::NodeState;
 
 /// Renders every metric of a worker, or of a manager.
 fn page(is_manager: bool) -> String {

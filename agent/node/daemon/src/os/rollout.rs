@@ -4,10 +4,10 @@ use super::System;
 use crate::upgrade::Driver;
 use skep_base::error::Result;
 use skep_control::engine::{Contact, Request, View};
-use skep_control::model::os::{OsOrder, OsUpdate};
-use skep_control::model::{NodeId, Upgrade, UpgradeNodes, UpgradeReport};
 use skep_control::request::OsRequest;
 use skep_control::upgrade::{Answer, OsRollout};
+use skep_model::os::{OsOrder, OsUpdate};
+use skep_model::{NodeId, Upgrade, UpgradeNodes, UpgradeReport};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

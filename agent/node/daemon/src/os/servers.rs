@@ -2,10 +2,10 @@
 
 use skep_control::engine::View;
 use skep_control::health::AlertSettings;
-use skep_control::model::site::Site;
-use skep_control::uplink::{Protocol, Server};
 use skep_http::{Proxies, Webhook};
 use skep_images::{DEFAULT_DOMAIN, Reference};
+use skep_model::site::Site;
+use skep_uplink::{Protocol, Server};
 
 pub(super) fn in_use(view: View<'_>) -> Vec<Server> {
     let state = view.state();

@@ -14,7 +14,7 @@ use skep_base::disk;
 use skep_base::error::{Error, Result};
 use skep_base::threads::unblock;
 use skep_bundle::passphrase::Passphrase;
-use skep_control::model::stack::{BundlePassphrase, RevisionStatus, StackHistory, StackRequest};
+use skep_model::stack::{BundlePassphrase, RevisionStatus, StackHistory, StackRequest};
 use skep_provision::flags::Flags;
 use skep_types::bundle::Step;
 use smol::Timer;

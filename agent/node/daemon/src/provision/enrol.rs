@@ -12,7 +12,7 @@ use skep_base::error::{Error, Result};
 use skep_base::interfaces::is_self_assigned;
 use skep_base::provision::{BACKUP_FILE, SITE_FILE};
 use skep_control::engine::SwarmInit;
-use skep_control::model::PRESET_TOKEN_LABEL;
+use skep_model::PRESET_TOKEN_LABEL;
 use skep_provision::flags::Flags;
 use skep_provision::keys::{CaPem, Keys};
 use skep_provision::settings::Settings;

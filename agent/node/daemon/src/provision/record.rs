@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use skep_base::error::Result;
 use skep_base::mirror;
 use skep_base::mutex::lock;
-use skep_control::model::ClusterId;
+use skep_model::ClusterId;
 use skep_provision::hostname::BoardId;
 use skep_provision::keys::Keys;
 use std::path::{Path, PathBuf};

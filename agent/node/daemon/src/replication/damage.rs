@@ -3,7 +3,7 @@
 use super::round::Rounds;
 use super::sender::Link;
 use super::*;
-use skep_control::model::replication::{Damage, PointLabel};
+use skep_model::replication::{Damage, PointLabel};
 use skep_replica::{Check, Outcome};
 
 /// By the volume's name.

@@ -1,7 +1,7 @@
 //! Tells a node that restores the swarm which copies this node has.
 
 use super::*;
-use skep_control::model::backup::HeldCopy;
+use skep_model::backup::HeldCopy;
 
 impl Replication {
     pub(crate) fn held_copies(&self) -> BTreeMap<String, HeldCopy> {

@@ -3,7 +3,7 @@
 //! Invariant: the leader hears of the hang only after the containers that it may replace are killed.
 
 use super::*;
-use skep_control::model::replication::Fault;
+use skep_model::replication::Fault;
 
 impl Replication {
     /// Notes since when writes to the disk have hung, or that they no longer do. Touches no disk.

@@ -27,13 +27,13 @@ use skep_base::error::{Error, Result};
 use skep_base::mutex::lock;
 use skep_base::{clock, disk, mirror, threads};
 use skep_control::engine::Input;
-use skep_control::model::replication::{
+use skep_control::wire::NodeRecords;
+use skep_executor::{Executor, Primaries};
+use skep_model::replication::{
     Adoption, CopyReport, CopyReports, Epoch, Handover, Holdings, PointOrder, PointPolicy,
     Position, Promotion, ReplicatedVolume, Step, StorageNotes, Synced,
 };
-use skep_control::model::{NodeId, WallTime};
-use skep_control::wire::NodeRecords;
-use skep_executor::{Executor, Primaries};
+use skep_model::{NodeId, WallTime};
 use skep_replica::Store;
 use smol::channel::{Receiver, Sender, bounded};
 use smol::lock::Semaphore;

@@ -8,7 +8,7 @@
 use super::pipe::Pipe;
 use super::sender::Link;
 use super::*;
-use skep_control::model::replication::{RoundPlan, plan_rounds};
+use skep_model::replication::{RoundPlan, plan_rounds};
 
 /// The time between two rounds.
 pub(super) const INTERVAL: Duration = Duration::from_secs(24 * 3_600);

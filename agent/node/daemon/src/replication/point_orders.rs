@@ -5,8 +5,8 @@
 
 use super::sync::order as order_round;
 use super::*;
-use skep_control::model::replication::{DIVERGED, OrderProgress, OrderStage, PointLabel};
 use skep_executor::StagedFiles;
+use skep_model::replication::{DIVERGED, OrderProgress, OrderStage, PointLabel};
 use skep_replica::Check;
 
 /// How long a release waits for a round to a replica.

@@ -7,9 +7,9 @@
 use super::pipe::Pipe;
 use super::sender::Link;
 use super::*;
-use skep_control::model::replication::{PointLabel, PointSource};
 use skep_control::wire::StreamKind;
 use skep_executor::StagedFiles;
+use skep_model::replication::{PointLabel, PointSource};
 use std::io::{self, Read, Write};
 
 const FRAME_BYTES_MAX: usize = 1 << 20;

@@ -2,7 +2,7 @@
 
 use super::*;
 use skep_backend::{ExportItem, ExportStream};
-use skep_control::model::replication::RestorePoint;
+use skep_model::replication::RestorePoint;
 use skep_replica::PointReader;
 use skep_types::replication::PointCheck;
 use skep_types::system::CopyUsage;

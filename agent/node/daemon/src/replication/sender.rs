@@ -5,7 +5,7 @@ use super::round::{Failed, Rounds};
 use super::*;
 use backon::{BackoffBuilder as _, ConstantBuilder};
 use skep_base::backoff;
-use skep_control::model::replication::{
+use skep_model::replication::{
     Fault, LinkReport, Mark, Move, Options, RoundPlan, Seal, plan_rounds,
 };
 use skep_replica::{Check, Outcome, Progress};

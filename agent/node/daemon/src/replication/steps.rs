@@ -1,7 +1,7 @@
 //! Takes the steps that `control` derives from a volume's record.
 
 use super::*;
-use skep_control::model::replication::Mark;
+use skep_model::replication::Mark;
 use skep_replica::Unsent;
 
 pub(super) struct Failure {

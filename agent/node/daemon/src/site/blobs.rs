@@ -5,9 +5,9 @@
 
 use skep_base::disk::{self, io_error};
 use skep_channel::{blob_name, blob_path, has_digest};
-use skep_control::model::site::{Blob, Site};
-use skep_control::sites::DownloadError;
 use skep_http::{FileError, FileServer};
+use skep_model::site::{Blob, Site};
+use skep_site_control::DownloadError;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read, Write as _};

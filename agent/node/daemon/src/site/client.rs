@@ -4,7 +4,7 @@ use super::SiteLeadership;
 use skep_base::clock::with_timeout;
 use skep_base::mutex::lock;
 use skep_base::threads::unblock;
-use skep_control::model::site::Site;
+use skep_model::site::Site;
 use skep_types::nightly::{SITE_DESTINATION_VARIABLE, SITE_PASSPHRASES_VARIABLE};
 use std::io::{self, PipeReader, Read as _, Write as _};
 use std::os::unix::process::CommandExt as _;

@@ -7,7 +7,7 @@ use skep_base::error::Result;
 use skep_base::mutex::lock;
 use skep_base::threads::spawn;
 use skep_control::engine::Request;
-use skep_control::model::site::{Command, CommandResult, CommandState, SiteRequest};
+use skep_model::site::{Command, CommandResult, CommandState, SiteRequest};
 use smol::Timer;
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,8 +2,8 @@
 
 use super::facts::Snapshot;
 use super::{SiteLeadership, client};
-use skep_control::model::TaskId;
-use skep_control::model::site::Diagnosis;
+use skep_model::TaskId;
+use skep_model::site::Diagnosis;
 use std::time::Duration;
 
 const DOCTOR_TIMEOUT: Duration = Duration::from_secs(60);

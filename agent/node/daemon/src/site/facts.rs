@@ -6,11 +6,11 @@ use skep_base::error::{Error, Result};
 use skep_base::mutex::lock;
 use skep_base::threads::unblock;
 use skep_control::engine::View;
-use skep_control::model::os::OsUpdate;
-use skep_control::model::site::{Board, KeyPair, Report, Site};
-use skep_control::sites::Facts;
 use skep_control::stack;
 use skep_images::release::OWN_ARCHITECTURE;
+use skep_model::os::OsUpdate;
+use skep_model::site::{Board, KeyPair, Report, Site};
+use skep_site_control::Facts;
 use std::collections::BTreeSet;
 
 /// The most conditions in a report. The worst come first.
@@ -118,7 +118,7 @@ impl Snapshot {
 }
 
 fn boards(view: View<'_>) -> Vec<Board> {
-    let board = |node: &skep_control::model::Node| Board {
+    let board = |node: &skep_model::Node| Board {
         name: node.description.hostname.clone(),
         version: node.description.engine.engine_version.clone(),
         is_up: view.node_id() == Some(&node.id) || view.is_up(&node.id),
@@ -134,8 +134,7 @@ fn boards(view: View<'_>) -> Vec<Board> {
 /// A node states only its kernel's machine, and a 64-bit kernel may run a 32-bit system. So boards
 /// with the leader's machine are taken to have the leader's architecture.
 fn architectures(view: View<'_>) -> BTreeSet<String> {
-    let machine_of =
-        |node: &skep_control::model::Node| node.description.platform.architecture.clone();
+    let machine_of = |node: &skep_model::Node| node.description.platform.architecture.clone();
     let own = view
         .node_id()
         .and_then(|id| view.state().node(id))

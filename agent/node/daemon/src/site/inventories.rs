@@ -5,9 +5,9 @@ use super::SiteLeadership;
 use skep_base::clock::monotonic;
 use skep_base::mutex::lock;
 use skep_base::threads::unblock;
-use skep_control::model::Millis;
-use skep_control::model::os::OsUpdate;
-use skep_control::model::site::Board;
+use skep_model::Millis;
+use skep_model::os::OsUpdate;
+use skep_model::site::Board;
 use skep_types::os::BoardSystem;
 
 /// How long an inventory is used, in ms. Only a change by hand makes it wrong within that time.

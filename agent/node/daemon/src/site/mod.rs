@@ -1,4 +1,4 @@
-//! Performs the actions of `skep_control::sites::Poller` while this node leads a site.
+//! Performs the actions of `skep_site_control::Poller` while this node leads a site.
 //!
 //! | module | does |
 //! |---|---|
@@ -41,10 +41,10 @@ use skep_base::error::{Error, Result};
 use skep_base::mutex::lock;
 use skep_base::threads::{spawn, unblock};
 use skep_control::engine::{Request, View};
-use skep_control::model::Millis;
-use skep_control::model::site::{Progress, Site, SiteRequest, Stage};
-use skep_control::sites::{Action, Kind, Poller};
+use skep_model::Millis;
+use skep_model::site::{Progress, Site, SiteRequest, Stage};
 use skep_provision::flags::Flags;
+use skep_site_control::{Action, Kind, Poller};
 use smol::Timer;
 use smol::channel::{Receiver, Sender};
 use smol::future::FutureExt as _;

@@ -10,9 +10,9 @@ use skep_channel::{
     ORDER_BYTES_MAX, REPORT_BYTES_MAX, diagnosis_path, open_order, open_report, order_path,
     outputs_path, report_path, resembles_order,
 };
-use skep_control::model::site::{Blob, CommandResult, Route, Site, SiteRequest};
-use skep_control::sites::{Answer, DownloadError, KEEPS_OLD_SERVER, TWIN_CHECK_REPORTS};
 use skep_http::{FileError, FileServer};
+use skep_model::site::{Blob, CommandResult, Route, Site, SiteRequest};
+use skep_site_control::{Answer, DownloadError, KEEPS_OLD_SERVER, TWIN_CHECK_REPORTS};
 use std::time::Duration;
 
 /// After this many conditional requests, the leader fetches the whole order again. An

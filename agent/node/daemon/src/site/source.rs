@@ -6,8 +6,8 @@ use crate::engine_handle::EngineHandle;
 use serde::{Deserialize, Serialize};
 use skep_base::threads::unblock;
 use skep_channel::{ORDER_BYTES_MAX, open_order, order_path};
-use skep_control::model::site::{KeyPair, Site};
 use skep_http::FileError;
+use skep_model::site::{KeyPair, Site};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum OrderSource {

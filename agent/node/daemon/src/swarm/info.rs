@@ -6,8 +6,8 @@ use crate::host::{info, labels};
 use skep_backend::{Leadership, RemoteTask, SwarmInfo, SwarmState};
 use skep_base::error::Result;
 use skep_control::engine::{Input, Request, View, WAS_REMOVED};
-use skep_control::model::{ComposeNames, DEVICES_LABEL, NodeDescription, Task, TaskState};
 use skep_control::view::LOCKED;
+use skep_model::{ComposeNames, DEVICES_LABEL, NodeDescription, Task, TaskState};
 
 /// The engine's part of the swarm status.
 struct EngineStatus {

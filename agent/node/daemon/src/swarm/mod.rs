@@ -35,7 +35,7 @@ use skep_base::mutex::lock;
 use skep_control::engine::{Input, Request, RequestReply, Trust};
 use skep_control::membership::removal::RemovalDetector;
 use skep_control::membership::renewal::RenewalSchedule;
-use skep_control::model::{Labels, NodeDescription};
+use skep_model::{Labels, NodeDescription};
 use skep_network::Forwarders;
 use skep_provision::flags::Flags;
 use skep_transport::identity::{Identity, Membership};

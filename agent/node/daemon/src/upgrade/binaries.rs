@@ -12,9 +12,9 @@
 use serde::{Deserialize, Serialize};
 use skep_base::disk::{self, Durability, io_error};
 use skep_base::error::{Error, Result};
-use skep_control::model::{UpgradeReport, UpgradeSpec};
 use skep_images::Digest;
 use skep_images::release::{self, OWN_ARCHITECTURE};
+use skep_model::{UpgradeReport, UpgradeSpec};
 use skep_tree::Writeback;
 use std::fs::{self, File};
 use std::io::Read;

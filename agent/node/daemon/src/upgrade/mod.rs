@@ -35,8 +35,8 @@ use crate::engine_handle::EngineHandle;
 use crate::image_sharing::ImageSharing;
 use crate::peers::SwarmPeers;
 use skep_base::threads::spawn;
-use skep_control::model::{UpgradeOrder, UpgradeReport};
 use skep_executor::Executor;
+use skep_model::{UpgradeOrder, UpgradeReport};
 use std::sync::Arc;
 
 /// This node's installer, and the subsystems that an upgrade uses.

@@ -4,7 +4,7 @@ use super::record::{Record, Status};
 use super::{Container, names};
 use skep_base::error::{Error, Result};
 use skep_base::mutex::lock;
-use skep_control::model::{ContainerId, TaskId, WallTime};
+use skep_model::{ContainerId, TaskId, WallTime};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -351,7 +351,7 @@ mod tests {
                 id: id.into(),
                 name: name.into(),
                 task: Some(task.into()),
-                created: skep_control::model::WallTime(created),
+                created: skep_model::WallTime(created),
                 ..Record::default()
             };
             let container = Container::new("/none".into(), record, State::default());

@@ -13,7 +13,7 @@ use skep_backend::{AttachOptions, AttachedIo, ContainerExit, Health};
 use skep_base::disk::{self, Durability};
 use skep_base::error::Result;
 use skep_base::mutex::lock;
-use skep_control::model::{ContainerId, WallTime};
+use skep_model::{ContainerId, WallTime};
 use skep_network::Sandbox;
 use skep_shim::Shim;
 use smol::channel::{Receiver, Sender, bounded};

@@ -1,8 +1,8 @@
 //! What a container's project mounts resolve to on this node. Its record keeps that in two further
 //! options of each mount's driver.
 
-use skep_control::model::{ContainerCreate, Mount};
 use skep_images::Digest;
+use skep_model::{ContainerCreate, Mount};
 use std::path::Path;
 
 const ID_OPTION: &str = "image-id";

@@ -16,11 +16,11 @@
 use serde::{Deserialize, Serialize};
 use skep_backend::{ContainerStatus, MountPoint, ProjectNetworks};
 use skep_base::error::{Error, Result};
-use skep_control::model::{
+use skep_control::worker::{LocalExit, RestartDecision, decide_restart};
+use skep_model::{
     CONTAINER_NAME_LABEL, ContainerCreate, ContainerId, Hooks, HostRestartPolicy, PortConfig,
     TaskId, WallTime,
 };
-use skep_control::worker::{LocalExit, RestartDecision, decide_restart};
 use skep_oci::task::is_one_off_container;
 use std::path::PathBuf;
 
@@ -52,7 +52,7 @@ pub(crate) struct Record {
     /// Whether it may run only while a lease is valid. See [`skep_shim::Lease`].
     pub(crate) is_fenced: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) fence_timing: Option<skep_control::model::FenceTiming>,
+    pub(crate) fence_timing: Option<skep_model::FenceTiming>,
     /// The tasks that have had a lasting container, or are to take it over. It is removed with the
     /// last of them. Empty until a second task is prepared in it.
     #[serde(skip_serializing_if = "Vec::is_empty")]

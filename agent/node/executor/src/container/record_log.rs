@@ -349,7 +349,7 @@ fn fill_defaults(value: Value, default: &Value) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_control::model::{Argv, Empty};
+    use skep_model::{Argv, Empty};
 
     struct TempDir {
         path: PathBuf,

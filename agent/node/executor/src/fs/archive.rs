@@ -13,7 +13,7 @@ use crate::paths::clean_path;
 use rustix::fs::{OFlags, Stat};
 use skep_backend::{ArchivePutOptions, ByteStream, PathStat, Reader};
 use skep_base::error::{Error, Kind, Result};
-use skep_control::model::WallTime;
+use skep_model::WallTime;
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;

@@ -13,7 +13,7 @@ use rustix::mount::{MountFlags, MountPropagationFlags};
 use rustix::thread::UnshareFlags;
 use skep_base::disk;
 use skep_base::error::{Error, Result};
-use skep_control::model::ContainerCreate;
+use skep_model::ContainerCreate;
 use skep_shim::create::host_info::read_in_root;
 use skep_shim::create::rootfs::{UPPER, open_in_root};
 use smol::lock::MutexGuardArc;

@@ -11,10 +11,11 @@ use crate::observations::Observer;
 use crate::step_queues::{CANCEL_POLL_INTERVAL, StepQueues};
 use skep_base::boot_loop;
 use skep_base::error::{Error, Kind, Result};
-use skep_control::model::{Argv, Config, Empty, HealthConfig, Labels, TaskId};
 use skep_control::worker::Observation;
 use skep_images::{ContainerDefaults, Digest, Hold, Image, ImportOptions, Platform, Store};
+use skep_model::{Argv, Config, Empty, HealthConfig, Labels, TaskId};
 use skep_oci::task::SERVICE_ID_LABEL;
+use skep_registry::Registries;
 use smol::future::or;
 use std::io::Read;
 use std::path::PathBuf;
@@ -23,6 +24,7 @@ use std::path::PathBuf;
 #[derive(Clone)]
 pub(crate) struct Images {
     store: Store,
+    pub(crate) registries: Registries,
     pub(crate) cluster: ClusterClient,
     steps: StepQueues,
     observer: Observer,
@@ -31,12 +33,14 @@ pub(crate) struct Images {
 impl Images {
     pub(crate) fn new(
         store: Store,
+        registries: Registries,
         cluster: ClusterClient,
         steps: StepQueues,
         observer: Observer,
     ) -> Self {
         Self {
             store,
+            registries,
             cluster,
             steps,
             observer,

@@ -16,7 +16,7 @@ use crate::container::index::ContainerIndex;
 use crate::container::record::Status;
 use skep_base::disk;
 use skep_base::error::Result;
-use skep_control::model::{CONTAINER_NAME_LABEL, SECOND};
+use skep_model::{CONTAINER_NAME_LABEL, SECOND};
 use skep_oci::task::SERVICE_ID_LABEL;
 use skep_shim::logs::{self, LOG_DIR, LogFilter, Reader};
 use std::fs;

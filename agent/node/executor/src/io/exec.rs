@@ -9,7 +9,7 @@ use crate::id::random_id;
 use skep_backend::{AttachedIo, Exec, ExecConfig, ExecStart, TerminalSize};
 use skep_base::error::{Error, Result};
 use skep_base::mutex::lock;
-use skep_control::model::ContainerId;
+use skep_model::ContainerId;
 use skep_shim::{AttachOptions, ExecSpec, Shim};
 use smol::channel::{Receiver, Sender, bounded};
 use smol::stream::{self, StreamExt};

@@ -6,8 +6,8 @@ use crate::paths::Paths;
 use crate::time::now;
 use skep_backend::Stats;
 use skep_base::error::{Error, Result};
-use skep_control::model::TaskId;
 use skep_control::worker::Observation;
+use skep_model::TaskId;
 use skep_shim::cgroup::{self, stats};
 
 /// Reads the cgroups of containers.

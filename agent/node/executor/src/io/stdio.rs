@@ -12,7 +12,7 @@ use skep_backend::{
     AttachOptions, AttachedIo, Chunk, LogLine, LogQuery, LogStream, StdStream, TerminalSize, Writer,
 };
 use skep_base::error::{Error, Result};
-use skep_control::model::{Labels, WallTime};
+use skep_model::{Labels, WallTime};
 use skep_shim::logs::{self, Entry, LogFilter};
 use skep_shim::{Attachment, Source, Stdin};
 use smol::io::AsyncWrite;

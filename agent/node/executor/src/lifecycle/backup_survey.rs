@@ -6,7 +6,7 @@
 use super::Executor;
 use crate::container::Container;
 use crate::disks::is_empty;
-use skep_control::model::{STACK_LABEL, WallTime, is_ordinary_path};
+use skep_model::{STACK_LABEL, WallTime, is_ordinary_path};
 use skep_tree::{Found, Order};
 use skep_types::backup::{ContainerFiles, Measured};
 use std::collections::{BTreeMap, BTreeSet};

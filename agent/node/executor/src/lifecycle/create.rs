@@ -14,8 +14,8 @@ use skep_backend::ProjectNetworks;
 use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
 use skep_base::threads::BackgroundDrop;
-use skep_control::model::{ContainerCreate, PortConfig, TaskId};
 use skep_images::{Digest, Hold, Image};
+use skep_model::{ContainerCreate, PortConfig, TaskId};
 use skep_oci::Capabilities;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -35,10 +35,10 @@ pub(super) struct CreateRequest {
     /// It must not get an empty volume in place of one that the node has lost.
     pub(super) needs_its_data: bool,
     /// Set for a fenced task.
-    pub(super) fence_timing: Option<skep_control::model::FenceTiming>,
+    pub(super) fence_timing: Option<skep_model::FenceTiming>,
     /// Set for a task of a Compose project.
     pub(super) networks: Option<ProjectNetworks>,
-    pub(super) hooks: skep_control::model::Hooks,
+    pub(super) hooks: skep_model::Hooks,
     /// See [`Record::hooks_of`].
     pub(super) hooks_of: String,
 }
@@ -61,7 +61,7 @@ impl Executor {
         name: &str,
         create: ContainerCreate,
         platform: Option<String>,
-    ) -> Result<skep_control::model::ContainerId> {
+    ) -> Result<skep_model::ContainerId> {
         super::task_containers::check_is_no_copy(&create)?;
         self.inner.containers.check_is_no_compose_name(name)?;
         let request = CreateRequest {

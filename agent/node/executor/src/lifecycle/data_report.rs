@@ -3,7 +3,7 @@
 use super::Executor;
 use crate::container::record::Record;
 use skep_base::{files::resolve_symlinks, mount_check::Mounts};
-use skep_control::model::data_report::{DataReport, data_title};
+use skep_model::data_report::{DataReport, data_title};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

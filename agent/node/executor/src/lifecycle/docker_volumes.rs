@@ -5,7 +5,7 @@ use crate::volumes::transfer::{check_room, room_of};
 use crate::volumes::{check_name, copy_up, tree_size};
 use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
-use skep_control::model::Labels;
+use skep_model::Labels;
 use skep_tree::{Found, Order};
 use skep_types::local_docker::{DockerVolume, EarlierCopy};
 use std::fs::{self, File};

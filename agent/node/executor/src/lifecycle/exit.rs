@@ -12,7 +12,7 @@ use crate::time::now;
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use skep_backend::ContainerExit;
 use skep_base::disk;
-use skep_control::model::WallTime;
+use skep_model::WallTime;
 use skep_shim::{ExitRecord, Shim, cgroup};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -49,7 +49,7 @@ impl Executor {
             if *has_lost_owner.get_mut() {
                 // A clean exit would count as the task's completion.
                 exit.code = EXIT_TERMINATED;
-                exit.error = skep_control::model::OWNER_EXITED_ERROR.into();
+                exit.error = skep_model::OWNER_EXITED_ERROR.into();
             }
             executor.handle_exit(container, exit, root).await;
         })

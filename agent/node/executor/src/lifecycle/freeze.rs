@@ -16,7 +16,7 @@ use crate::container::record::Status;
 use crate::fs::writes::{Trees, Watch};
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Kind, Result};
-use skep_control::model::WallTime;
+use skep_model::WallTime;
 use skep_shim::{FreezeHold, Shim, cgroup};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

@@ -9,7 +9,7 @@ use skep_backend::{
     NetworkState, ProjectContainer, WaitCondition,
 };
 use skep_base::error::{Error, Result};
-use skep_control::model::{ContainerCreate, EndpointSettings};
+use skep_model::{ContainerCreate, EndpointSettings};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -60,10 +60,11 @@ use crate::volumes::service::VolumeService;
 use skep_backend::EventLog;
 use skep_base::disk::{self, Durability};
 use skep_base::error::Result;
-use skep_control::model::Millis;
-use skep_control::model::{PathQuery, PathState};
 use skep_control::worker::Observation;
+use skep_model::Millis;
+use skep_model::{PathQuery, PathState};
 use skep_network::Network;
+use skep_registry::Registries;
 use smol::channel::Sender;
 use smol::lock::Semaphore;
 use std::sync::{Arc, Mutex};
@@ -110,7 +111,7 @@ impl Executor {
     /// Creates an executor with no containers. [`Executor::adopt`] loads the existing ones.
     pub fn new(
         settings: Settings,
-        store: skep_images::Store,
+        (store, registries): (skep_images::Store, Registries),
         network: Network,
         events: EventLog,
         observations: Sender<Box<Observation>>,
@@ -125,7 +126,13 @@ impl Executor {
         let events = Events::new(events);
         let observer = Observer::new(observations);
         let cluster = ClusterClient::new(requests);
-        let images = Images::new(store, cluster.clone(), steps.clone(), observer.clone());
+        let images = Images::new(
+            store,
+            registries,
+            cluster.clone(),
+            steps.clone(),
+            observer.clone(),
+        );
         let puller = Puller::new(images.clone());
         let secrets = SecretStore::new(
             paths.run_dir(),
@@ -186,6 +193,11 @@ impl Executor {
                 network,
             }),
         })
+    }
+
+    /// Returns the node's access to registries.
+    pub fn registries(&self) -> &Registries {
+        &self.inner.images.registries
     }
 
     /// Returns the node's network layer.

@@ -2,8 +2,8 @@
 
 use super::Executor;
 use crate::volumes::project::aside::{Cause, DISPLACED_SUFFIX, SetAside};
-use skep_control::format::shell_word;
-use skep_control::model::ContainerCreate;
+use skep_model::ContainerCreate;
+use skep_units::shell_word;
 use std::path::{Path, PathBuf};
 
 /// The most files that one notice names. All notices of a task share its status message.

@@ -7,7 +7,7 @@ use super::Executor;
 use super::stop::StopOptions;
 use crate::container::Container;
 use skep_base::error::{Error, Result};
-use skep_control::model::{ContainerId, HostConfig, OWNER_PREFIX, TaskId};
+use skep_model::{ContainerId, HostConfig, OWNER_PREFIX, TaskId};
 use skep_oci::task::SERVICE_NAME_LABEL;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,7 +1,7 @@
 //! The signals that stop a container, and Docker's error for an invalid one.
 
 use skep_base::error::{Error, Result};
-use skep_control::model::parse_signal;
+use skep_model::parse_signal;
 
 pub(super) const KILL: i32 = 9;
 pub(super) const TERM: i32 = 15;

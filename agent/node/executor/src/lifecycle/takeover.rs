@@ -17,9 +17,9 @@ use crate::live_configs::Manifest;
 use skep_base::error::{Error, Result};
 use skep_base::mutex::lock;
 use skep_base::threads::{BackgroundDrop, unblock};
-use skep_control::model::{ContainerId, TAKES_OVER_LABEL, TaskId};
 use skep_control::worker::TaskRun;
 use skep_images::{Hold, Image};
+use skep_model::{ContainerId, TAKES_OVER_LABEL, TaskId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 

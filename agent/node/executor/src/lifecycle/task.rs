@@ -13,12 +13,12 @@ use crate::secrets::RenderedFile;
 use skep_backend::{ProjectNetworks, RemoveOptions};
 use skep_base::backoff::Backoff;
 use skep_base::error::{Error, Kind, Result};
-use skep_control::model::{
+use skep_control::template::TaskContext;
+use skep_control::worker::{Observation, Step, TaskRun};
+use skep_model::{
     ContainerCreate, ContainerId, EndpointSpec, HOOKS_OF_LABEL, Hooks, Platform, PortConfig,
     ServiceSpec, TaskId,
 };
-use skep_control::template::TaskContext;
-use skep_control::worker::{Observation, Step, TaskRun};
 use skep_oci::task::{self, TaskIdentity};
 use std::sync::Arc;
 use std::time::Duration;
@@ -346,8 +346,7 @@ fn to_create_request(run: TaskRun, files: Vec<RenderedFile>) -> CreateRequest {
         .filter(|port| port.publish_mode == "host")
         .cloned()
         .collect();
-    let networks =
-        skep_control::model::is_compose(&run.service_labels).then(|| project_networks(&run));
+    let networks = skep_model::is_compose(&run.service_labels).then(|| project_networks(&run));
     let spec = ServiceSpec {
         name: run.service_name.clone(),
         labels: run.service_labels.clone(),
@@ -380,18 +379,16 @@ fn to_create_request(run: TaskRun, files: Vec<RenderedFile>) -> CreateRequest {
             .get(HOOKS_OF_LABEL)
             .cloned()
             .unwrap_or_default(),
-        needs_its_data: skep_control::model::needs_its_data(&run.service_labels, run.slot),
-        kept_volumes: skep_control::model::replication::keeps_volumes(&run.service_labels)
-            .then_some(KeptVolumes {
+        needs_its_data: skep_model::needs_its_data(&run.service_labels, run.slot),
+        kept_volumes: skep_model::replication::keeps_volumes(&run.service_labels).then_some(
+            KeptVolumes {
                 service: run.service,
                 service_name: run.service_name,
                 slot: run.slot,
-            }),
-        fence_timing: skep_control::model::is_fenced(&run.service_labels).then(|| {
-            skep_control::model::FenceTiming::of(
-                &run.service_labels,
-                &spec.task_template.container_spec,
-            )
+            },
+        ),
+        fence_timing: skep_model::is_fenced(&run.service_labels).then(|| {
+            skep_model::FenceTiming::of(&run.service_labels, &spec.task_template.container_spec)
         }),
     }
 }

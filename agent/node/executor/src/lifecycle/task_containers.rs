@@ -12,7 +12,7 @@ use crate::container::record::Status;
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Result};
 use skep_base::threads::unblock;
-use skep_control::model::{CONTAINER_NAME_LABEL, ContainerCreate, TaskId};
+use skep_model::{CONTAINER_NAME_LABEL, ContainerCreate, TaskId};
 use skep_oci::task::SERVICE_NAME_LABEL;
 use smol::channel::Receiver;
 use std::os::unix::fs::MetadataExt as _;

@@ -5,7 +5,7 @@ use crate::container::names;
 use crate::container::record::Status;
 use skep_backend::ContainerUpdate;
 use skep_base::error::{Error, Result};
-use skep_control::model::HostConfig;
+use skep_model::HostConfig;
 use skep_shim::cgroup;
 
 impl Executor {

@@ -13,7 +13,7 @@ use skep_backup::unpack::LEDGERS;
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Result};
 use skep_base::threads::unblock;
-use skep_control::model::backup::{BoundPath, name_of_path};
+use skep_model::backup::{BoundPath, name_of_path};
 use skep_replica::{Epoch, Pause, RoundError, Selection, Source, record_round};
 use smol::channel::{Sender, bounded};
 use smol::future::block_on;

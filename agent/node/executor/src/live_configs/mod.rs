@@ -23,7 +23,7 @@ use skep_base::error::Result;
 use skep_base::mutex::lock;
 use skep_base::threads::{spawn, unblock};
 use skep_control::catalog::reload::{Reload, RenderStatus, SignalGate};
-use skep_control::model::TaskId;
+use skep_model::TaskId;
 use smol::Timer;
 use smol::channel::Receiver;
 use smol::future::FutureExt as _;

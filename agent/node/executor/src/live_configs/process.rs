@@ -1,7 +1,7 @@
 //! Reads from `/proc` whether a container's process is ready for a signal.
 
 use skep_control::catalog::reload::Handler;
-use skep_control::model::Millis;
+use skep_model::Millis;
 use std::fs::read_to_string;
 
 /// The length of a tick in `/proc/PID/stat`, in ms. It is the same on all of skep's targets.

@@ -5,7 +5,7 @@ use crate::disks::{is_empty, is_volatile, not_mounted};
 use skep_base::disk;
 use skep_base::error::Result;
 use skep_base::{files::resolve_symlinks, mount_check::Mounts};
-use skep_control::model::{PathQuery, PathState};
+use skep_model::{PathQuery, PathState};
 use std::path::Path;
 
 /// An empty directory below these is taken for the mount point of a disk that is not there.

@@ -5,10 +5,8 @@ use super::parse::parse;
 use crate::paths::clean_path;
 use crate::volumes::Volumes;
 use skep_base::error::Result;
-use skep_control::model::{
-    ContainerCreate, Mount, ServiceId, kept_volume_name, kept_volume_prefix,
-};
 use skep_images::Digest;
+use skep_model::{ContainerCreate, Mount, ServiceId, kept_volume_name, kept_volume_prefix};
 
 /// The hexadecimal digits in a name that an older version has chosen.
 const OLDER_HASH_DIGITS: usize = 12;

@@ -28,7 +28,7 @@ use api_socket::StableApiSocket;
 use docker_paths::is_same_destination;
 use parse::{MountRequest, missing_source, parse};
 use skep_base::error::{Error, Kind, Result};
-use skep_control::model::{ContainerCreate, Labels, replication};
+use skep_model::{ContainerCreate, Labels, replication};
 use skep_oci::BindMount;
 use sources::BindSources;
 use std::os::fd::OwnedFd;

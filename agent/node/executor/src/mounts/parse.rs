@@ -4,8 +4,8 @@ use crate::container::project_images;
 use crate::container::record::MountRecord;
 use crate::paths::clean_path;
 use skep_base::error::{Error, Result};
-use skep_control::model::{ContainerCreate, Labels, Mount};
 use skep_images::bundle::PROJECT_CONTENT;
+use skep_model::{ContainerCreate, Labels, Mount};
 use std::collections::BTreeSet;
 use std::path::{Component, Path};
 
@@ -314,7 +314,7 @@ fn parse_target(path: &str) -> Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_control::model::{Config, Empty, HostConfig};
+    use skep_model::{Config, Empty, HostConfig};
 
     fn binds(binds: &[&str]) -> Result<Vec<MountRequest>> {
         parse(&ContainerCreate {

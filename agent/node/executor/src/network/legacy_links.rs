@@ -7,7 +7,7 @@
 use super::NetworkService;
 use crate::container::Container;
 use skep_base::error::{Error, Result};
-use skep_control::model::HostConfig;
+use skep_model::HostConfig;
 use std::sync::Arc;
 
 /// The `NetworkMode` values that mean the default network.

@@ -15,7 +15,7 @@ use crate::time::now;
 use skep_backend::{NetworkMember, NetworkSnapshot};
 use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
-use skep_control::model::{ContainerId, EndpointSettings, NetworkId, NetworkSpec};
+use skep_model::{ContainerId, EndpointSettings, NetworkId, NetworkSpec};
 use skep_network::{AttachRequest, LiveContainer, Network, NetworkView, Sandbox};
 use std::sync::Arc;
 

@@ -145,7 +145,7 @@ fn copy_tree(image: &Path, volume: &OwnedFd) -> Result<(), WalkError> {
         // Some attributes are internal to overlayfs, and a copy is other data than its source.
         entry.xattrs.retain(|xattr| {
             !xattr.name.starts_with(b"trusted.overlay.")
-                && xattr.name != skep_control::model::identity::XATTR.as_bytes()
+                && xattr.name != skep_model::identity::XATTR.as_bytes()
         });
         links.apply(&mut entry, &inode)?;
         if found.depth > 0 {

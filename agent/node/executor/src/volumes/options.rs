@@ -4,7 +4,7 @@
 use rustix::mount::MountFlags;
 use skep_base::error::Error;
 use skep_base::mount_check::MountInfo;
-use skep_control::model::Labels;
+use skep_model::Labels;
 use std::ffi::CString;
 use std::io;
 use std::net::IpAddr;

@@ -9,7 +9,7 @@ use rustix::fs::{CWD, RenameFlags};
 use skep_base::error::Result;
 use skep_base::mutex::lock;
 use skep_base::{damage, disk, mirror};
-use skep_control::model::Labels;
+use skep_model::Labels;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 

@@ -6,7 +6,7 @@ use crate::id::random_id;
 use crate::time::now;
 use skep_backend::VolumeCreate;
 use skep_base::error::{Error, Kind, Result};
-use skep_control::model::{VolumeFacts, VolumeInventory, replication};
+use skep_model::{VolumeFacts, VolumeInventory, replication};
 use std::sync::Arc;
 
 /// Lists, creates and removes volumes for the API. Cheap to clone.

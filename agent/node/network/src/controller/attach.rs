@@ -6,7 +6,7 @@ use crate::sandbox::{AttachRequest, Sandbox, endpoint, setup};
 use crate::store::config::{DriverKind, network_config};
 use crate::{macvlan, ports};
 use skep_base::error::{Error, Result};
-use skep_control::model::EndpointSettings;
+use skep_model::EndpointSettings;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 

@@ -6,7 +6,7 @@ use crate::service::Services;
 use crate::store::config::network_config;
 use skep_base::error::Result;
 use skep_control::discovery::Routes;
-use skep_control::model::Network as NetworkRecord;
+use skep_model::Network as NetworkRecord;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -113,7 +113,7 @@ mod compat {
     use crate::overlay::{Tunnels, Underlay};
     use crate::sandbox::LiveContainer;
     use crate::service::Services;
-    use skep_control::model::Network as NetworkRecord;
+    use skep_model::Network as NetworkRecord;
 
     #[test]
     fn reads_format_1() {

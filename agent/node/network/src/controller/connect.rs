@@ -5,7 +5,7 @@ use crate::kernel::conntrack::{self, FlowFilter};
 use crate::sandbox::{AttachRequest, Sandbox, endpoint};
 use crate::store::config::network_config;
 use skep_base::error::{Error, Result};
-use skep_control::model::EndpointSettings;
+use skep_model::EndpointSettings;
 
 impl NetworkController {
     pub(crate) fn connect(

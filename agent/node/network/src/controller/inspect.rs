@@ -8,7 +8,7 @@ use crate::store::config::{Subnet, network_config};
 use crate::{Member, NetworkView, cidr, forwarding};
 use ipnet::IpNet;
 use skep_base::error::Result;
-use skep_control::model::{Listener, Network as NetworkRecord, NetworkSpec};
+use skep_model::{Listener, Network as NetworkRecord, NetworkSpec};
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 

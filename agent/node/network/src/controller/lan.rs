@@ -8,7 +8,7 @@ use crate::plan::DesiredBridge;
 use crate::store::config::network_config;
 use ipnet::IpNet;
 use skep_base::error::Error;
-use skep_control::model::Network as NetworkRecord;
+use skep_model::Network as NetworkRecord;
 use std::net::IpAddr;
 
 impl NetworkController {

@@ -15,7 +15,7 @@ use crate::sandbox::setup;
 use crate::store::config::{DriverKind, NetworkConfig, parse_mac};
 use ipnet::IpNet;
 use skep_base::error::{Error, Result};
-use skep_control::model::{EndpointSettings, Network as NetworkRecord};
+use skep_model::{EndpointSettings, Network as NetworkRecord};
 use std::collections::BTreeSet;
 use std::os::fd::AsRawFd;
 use std::path::PathBuf;

@@ -40,7 +40,7 @@ use crate::store::config::NetworkConfig;
 use crate::store::{Catalog, is_predefined};
 use ipnet::IpNet;
 use skep_base::error::{Error, Result};
-use skep_control::model::{ContainerNames, NetworkId, NetworkSpec, WallTime};
+use skep_model::{ContainerNames, NetworkId, NetworkSpec, WallTime};
 use smol::channel::Receiver;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -8,7 +8,7 @@
 
 use crate::sandbox::containers::Containers;
 use crate::store::Catalog;
-use skep_control::model::{ContainerId, ContainerNames, NetworkId};
+use skep_model::{ContainerId, ContainerNames, NetworkId};
 use smol::channel::{Receiver, Sender, bounded};
 
 /// The limit on published names, in bytes, because the node's record has a size limit. Further
@@ -87,7 +87,7 @@ fn container_names(catalog: &Catalog, containers: &Containers) -> Vec<ContainerN
 mod tests {
     use super::*;
     use crate::sandbox::{AttachRequest, Sandbox};
-    use skep_control::model::{EndpointSettings, Network};
+    use skep_model::{EndpointSettings, Network};
 
     #[test]
     fn a_custom_hostname_is_published_even_if_the_container_id_begins_with_it() {

@@ -18,7 +18,7 @@ use crate::cidr;
 use crate::kernel::host_routes::{Route, TABLE_LOCAL, is_specific};
 use crate::kernel::links::{Link, LinkSnapshot};
 use ipnet::IpNet;
-use skep_control::model::NodeId;
+use skep_model::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;

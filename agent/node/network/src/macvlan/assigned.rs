@@ -4,7 +4,7 @@
 
 use crate::store::macvlan_options::check_wired;
 use skep_base::error::{Error, Result};
-use skep_control::model::{ADDRESS_OPTION, EndpointSettings, NetworkSpec};
+use skep_model::{ADDRESS_OPTION, EndpointSettings, NetworkSpec};
 use std::borrow::Cow;
 
 /// Returns the settings with the address that the leader or the user chose. Those for other

@@ -15,7 +15,7 @@ use crate::store::Catalog;
 use crate::store::config::{format_mac, parse_mac};
 use crate::store::macvlan_options::{Parent, parent};
 use skep_base::error::{Error, Result};
-use skep_control::model::{EndpointSettings, Network as NetworkRecord};
+use skep_model::{EndpointSettings, Network as NetworkRecord};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

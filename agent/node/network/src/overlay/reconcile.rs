@@ -16,7 +16,7 @@ use crate::store::config::{NetworkConfig, network_config};
 use ipnet::IpNet;
 use skep_base::error::{Error, Kind, Result};
 use skep_control::discovery::Routes;
-use skep_control::model::{Network as NetworkRecord, NodeId};
+use skep_model::{Network as NetworkRecord, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;

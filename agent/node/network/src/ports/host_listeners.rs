@@ -8,7 +8,7 @@ use super::owner_lookup::{diag_listeners, proc_listeners, process_name, socket_o
 use super::reservation::{EPHEMERAL, PortAllocator};
 use crate::kernel::nft::Protocol;
 use crate::sandbox::containers::Containers;
-use skep_control::model::Listener;
+use skep_model::Listener;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;

@@ -5,7 +5,7 @@ use super::reservation::PortAllocator;
 use crate::kernel::links::LinkSnapshot;
 use crate::kernel::nft::Protocol;
 use crate::sandbox::containers::AttachedContainer;
-use skep_control::model::{PortBinding, interface};
+use skep_model::{PortBinding, interface};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 

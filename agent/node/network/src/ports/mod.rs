@@ -23,7 +23,7 @@ use interface_binding::Interfaces;
 use reservation::{PortAllocator, has_v6, parse_port, parse_range};
 use service_ports::Failures;
 use skep_base::error::{Error, Result};
-use skep_control::model::{EndpointSettings, Listener, PortBinding, interface};
+use skep_model::{EndpointSettings, Listener, PortBinding, interface};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

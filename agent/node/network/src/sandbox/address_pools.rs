@@ -5,7 +5,7 @@ use crate::ipam::Pool;
 use crate::store::Catalog;
 use crate::store::config::network_config;
 use skep_base::error::Result;
-use skep_control::model::{EndpointSettings, Network as NetworkRecord};
+use skep_model::{EndpointSettings, Network as NetworkRecord};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 

@@ -2,7 +2,7 @@
 
 use super::{AttachRequest, Sandbox, endpoint, setup};
 use skep_base::error::{Error, Result};
-use skep_control::model::{EndpointSettings, Network as NetworkRecord};
+use skep_model::{EndpointSettings, Network as NetworkRecord};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::Path;

@@ -7,7 +7,7 @@ use crate::store::config::{NetworkConfig, default_mac, format_mac, parse_mac};
 use ipnet::IpNet;
 use skep_base::error::{Error, Result};
 use skep_control::discovery::{endpoint_id, mac_for_ip};
-use skep_control::model::{ContainerId, EndpointSettings, Network as NetworkRecord};
+use skep_model::{ContainerId, EndpointSettings, Network as NetworkRecord};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -267,7 +267,7 @@ pub(crate) fn dns_names(attach: &AttachRequest, aliases: &[String]) -> Vec<Strin
 mod tests {
     use super::*;
     use crate::store::config::network_config;
-    use skep_control::model::{EndpointIpamConfig, IpamConfig};
+    use skep_model::{EndpointIpamConfig, IpamConfig};
 
     fn network() -> (NetworkRecord, NetworkConfig, Vec<Pool>) {
         let mut record = NetworkRecord {

@@ -6,7 +6,7 @@ use super::etc_files::{ResolvConf, append_extra_hosts, render_hosts};
 use super::{AttachRequest, Sandbox, endpoint};
 use crate::store::Catalog;
 use crate::store::config::{DriverKind, network_config};
-use skep_control::model::EndpointSettings;
+use skep_model::EndpointSettings;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 

@@ -2,7 +2,7 @@
 
 use crate::firewall::RESOLVER_IP;
 use skep_base::error::{Error, Result};
-use skep_control::model::{Config, HostConfig};
+use skep_model::{Config, HostConfig};
 use std::net::IpAddr;
 
 /// Docker's fallback resolvers, used if the node has only loopback resolvers.

@@ -15,7 +15,7 @@ pub(crate) mod teardown;
 use crate::store::Catalog;
 use crate::store::config::network_config;
 use serde::{Deserialize, Serialize};
-use skep_control::model::{EndpointSettings, PortBinding};
+use skep_model::{EndpointSettings, PortBinding};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 

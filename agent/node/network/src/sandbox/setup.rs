@@ -8,7 +8,7 @@ use crate::store::config::Subnet;
 use ipnet::IpNet;
 use skep_backend::endpoint_options;
 use skep_base::error::{Error, Result};
-use skep_control::model::EndpointSettings;
+use skep_model::EndpointSettings;
 use std::net::IpAddr;
 use std::path::Path;
 

@@ -12,7 +12,7 @@ use crate::kernel::links::{LinkOp, Links};
 use crate::kernel::netns::NetnsDir;
 use skep_base::error::Result;
 use skep_base::mutex::lock;
-use skep_control::model::EndpointSettings;
+use skep_model::EndpointSettings;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};

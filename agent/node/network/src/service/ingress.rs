@@ -16,7 +16,7 @@ use crate::sandbox::containers::Containers;
 use crate::sandbox::endpoint::{addresses, by_priority, gateways};
 use ipnet::IpNet;
 use skep_base::error::Result;
-use skep_control::model::{EndpointSettings, NetworkId};
+use skep_model::{EndpointSettings, NetworkId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;

@@ -23,7 +23,7 @@ use crate::ports::{ANY_V4, ANY_V6, SERVICE_OWNER_PREFIX, ServicePort};
 use return_path::return_routes;
 use serde::{Deserialize, Serialize};
 use skep_control::discovery::{Backend, NamedContainer, Routes, ServiceRoute};
-use skep_control::model::{NetworkId, PortConfig};
+use skep_model::{NetworkId, PortConfig};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -319,7 +319,7 @@ fn service_attachments(service: &ServiceRoute) -> Vec<ServiceAttachment> {
 mod tests {
     use super::*;
     use skep_control::discovery::{Backend, ServiceNames};
-    use skep_control::model::Address;
+    use skep_model::Address;
 
     fn route() -> ServiceRoute {
         let backend = |ip: &str| Backend {

@@ -14,7 +14,7 @@ use crate::kernel::fib_rules::{InstalledRoutes, ReturnRoute, RouteKey, RouteOp};
 use crate::kernel::nft::{ChainType, Expression, Family, Hook, Protocol, Rule, Ruleset};
 use ipnet::IpNet;
 use skep_control::discovery::{NodeRoute, mac_on_network};
-use skep_control::model::NetworkId;
+use skep_model::NetworkId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -218,7 +218,7 @@ pub(super) fn plan(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_control::model::Address;
+    use skep_model::Address;
 
     #[test]
     fn container_without_default_route_may_only_send_replies() {

@@ -8,7 +8,7 @@ use super::macvlan_options;
 use crate::cidr;
 use ipnet::IpNet;
 use siphasher::sip::SipHasher13;
-use skep_control::model::{IpamConfig, Network as NetworkRecord, NetworkSpec};
+use skep_model::{IpamConfig, Network as NetworkRecord, NetworkSpec};
 use std::hash::Hasher;
 use std::net::IpAddr;
 
@@ -19,7 +19,7 @@ pub(crate) mod option {
     pub(crate) const ICC: &str = "com.docker.network.bridge.enable_icc";
     pub(crate) const MASQUERADE: &str = "com.docker.network.bridge.enable_ip_masquerade";
     pub(crate) const HOST_BINDING: &str = "com.docker.network.bridge.host_binding_ipv4";
-    pub(crate) const MTU: &str = skep_control::model::MTU_OPTION;
+    pub(crate) const MTU: &str = skep_model::MTU_OPTION;
 }
 
 /// The name of the default bridge's link.

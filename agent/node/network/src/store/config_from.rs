@@ -8,8 +8,8 @@
 
 use super::Catalog;
 use skep_base::error::{Error, Result};
-use skep_control::model::{Network as NetworkRecord, NetworkSpec};
 use skep_control::request::check_ipam;
+use skep_model::{Network as NetworkRecord, NetworkSpec};
 
 /// Validates the spec of a config-only network.
 pub(super) fn check_template(spec: &mut NetworkSpec) -> Result<()> {

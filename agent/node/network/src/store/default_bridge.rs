@@ -5,7 +5,7 @@ use super::config::network_config;
 use crate::cidr;
 use ipnet::IpNet;
 use skep_base::error::{Error, Result};
-use skep_control::model::{IpamConfig, NetworkId};
+use skep_model::{IpamConfig, NetworkId};
 
 impl Catalog {
     /// Returns the default bridge's network ID and address.

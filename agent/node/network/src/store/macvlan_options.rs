@@ -2,7 +2,7 @@
 
 use rtnetlink::packet_route::link::MacVlanMode;
 use skep_base::error::{Error, Result};
-use skep_control::model::{Network as NetworkRecord, NetworkSpec};
+use skep_model::{Network as NetworkRecord, NetworkSpec};
 
 /// Docker's name of the driver.
 pub(crate) const DRIVER: &str = "macvlan";

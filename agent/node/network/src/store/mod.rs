@@ -15,10 +15,10 @@ use config::{DEFAULT_BRIDGE, option, parse_bool, parse_subnet};
 use ipnet::IpNet;
 use skep_base::error::{Error, Result};
 use skep_base::{damage, disk, mirror};
-use skep_control::model::{
+use skep_control::request::{check_ipam, check_mtu, check_reserved};
+use skep_model::{
     IpamConfig, Labels, Meta, Network as NetworkRecord, NetworkId, NetworkSpec, WallTime,
 };
-use skep_control::request::{check_ipam, check_mtu, check_reserved};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};

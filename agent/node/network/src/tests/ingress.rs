@@ -5,7 +5,7 @@ use crate::kernel::fib_rules::{InstalledRoutes, PolicyRouting, RouteOp};
 use crate::kernel::links::Veth;
 use crate::store::config::network_config;
 use skep_control::discovery::{Endpoint, NodeRoute, mac_for_ip};
-use skep_control::model::{Network as NetworkRecord, NodeId};
+use skep_model::{Network as NetworkRecord, NodeId};
 use std::os::fd::AsRawFd;
 
 const INGRESS: &str = "ingress0000000000000000000";

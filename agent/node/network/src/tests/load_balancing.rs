@@ -3,7 +3,7 @@
 use super::*;
 use crate::kernel::nft::Firewall;
 use skep_control::discovery::Endpoint;
-use skep_control::model::NodeId;
+use skep_model::NodeId;
 use std::io::ErrorKind;
 use std::os::fd::FromRawFd;
 use std::sync::Arc;

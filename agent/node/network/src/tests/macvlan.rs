@@ -210,7 +210,7 @@ fn network_inherits_settings_from_a_config_only_network() {
         let from = |name: &str| NetworkSpec {
             name: "street".into(),
             driver: "macvlan".into(),
-            config_from: Some(skep_control::model::NetworkConfigReference {
+            config_from: Some(skep_model::NetworkConfigReference {
                 network: name.into(),
             }),
             ..NetworkSpec::default()
@@ -223,13 +223,13 @@ fn network_inherits_settings_from_a_config_only_network() {
         let refused = node.controller().attach(attach_request("one", "settings"));
         assert_eq!(refused.unwrap_err().kind, Kind::Forbidden);
         // A swarm network, which has no subnets of its own.
-        let network = skep_control::model::Network {
+        let network = skep_model::Network {
             id: "ofswarm".into(),
             spec: NetworkSpec {
                 scope: "swarm".into(),
                 ..from("settings")
             },
-            ..skep_control::model::Network::default()
+            ..skep_model::Network::default()
         };
         node.controller()
             .set_cluster_networks(vec![network])

@@ -25,7 +25,7 @@ use crate::sandbox::etc_contents::HostFiles;
 use crate::sandbox::{AttachRequest, LiveContainer, Sandbox};
 use rustix::mount::UnmountFlags;
 use skep_control::discovery::{Backend, Routes, ServiceNames, ServiceRoute};
-use skep_control::model::{
+use skep_model::{
     Address, EndpointIpamConfig, EndpointSettings, IpamConfig, NetworkSpec, PortBinding,
     PortConfig, WallTime,
 };

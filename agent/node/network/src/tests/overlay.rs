@@ -7,7 +7,7 @@ use crate::kernel::links::{Link, Veth};
 use crate::overlay::Underlay;
 use crate::store::config::option::MTU;
 use skep_control::discovery::{Endpoint, NodeRoute, mac_for_ip};
-use skep_control::model::{ENCRYPTED_OPTION, Network as NetworkRecord};
+use skep_model::{ENCRYPTED_OPTION, Network as NetworkRecord};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::os::fd::AsRawFd;

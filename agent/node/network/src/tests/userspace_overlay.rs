@@ -4,9 +4,9 @@ use super::overlay::*;
 use super::*;
 use crate::overlay::userspace::{Forwarders, FrameSender};
 use rtnetlink::packet_route::link::InfoKind;
-use skep_control::model::NodeId;
 use skep_control::wire::Contact;
 use skep_control::wire::overlay_frames::Frame;
+use skep_model::NodeId;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 

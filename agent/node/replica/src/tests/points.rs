@@ -2,7 +2,7 @@
 
 use super::disks::{Disk, run};
 use super::*;
-use skep_control::model::replication::PointLabel;
+use skep_model::replication::PointLabel;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 

@@ -8,7 +8,7 @@ pub(crate) mod device_filter;
 pub mod stats;
 
 use skep_base::error::{Error, Result};
-use skep_control::model::HostConfig;
+use skep_model::HostConfig;
 use skep_oci::{Capabilities, DiskLimit, HostFacts, KernelFeatures};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

@@ -4,8 +4,8 @@
 //! A missing file (for example, without a memory controller) leaves its values at zero.
 
 use crate::cgroup;
-use skep_backend::{BlockStats, InterfaceStats, Stats};
-use skep_control::model::Usage;
+use skep_model::Usage;
+use skep_model::stats::{BlockStats, InterfaceStats, Stats};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 

@@ -58,7 +58,7 @@ impl ErrorPipeWriter {
     }
 
     fn send(&self, message: &Message) {
-        if let Ok(bytes) = postcard::to_vec_cobs(message) {
+        if let Ok(bytes) = postcard::to_vec(message) {
             let _ = rustix::io::write(self.pipe.as_fd(), &bytes);
         }
     }
@@ -82,18 +82,20 @@ impl ErrorPipeReader {
     }
 
     /// Decodes the result. The first failure wins, because it caused the later ones.
-    fn decode(&mut self) -> Result<StartInfo, StartFailure> {
+    fn decode(&self) -> Result<StartInfo, StartFailure> {
         let mut started = Err(StartFailure {
             exit_code: 128,
             message: "OCI runtime create failed: the runtime exited without reporting a result"
                 .to_owned(),
         });
-        for frame in self.bytes.split_mut(|byte| *byte == 0) {
-            match postcard::from_bytes_cobs(frame) {
-                Ok(Message::Failed(failure)) => return Err(failure),
-                Ok(Message::Started(reported)) => started = Ok(reported),
-                Err(_) => {}
+        // Each message is one write, which a pipe never mixes with another.
+        let mut rest = self.bytes.as_slice();
+        while let Ok((message, after)) = postcard::take_from_bytes(rest) {
+            match message {
+                Message::Failed(failure) => return Err(failure),
+                Message::Started(reported) => started = Ok(reported),
             }
+            rest = after;
         }
         started
     }

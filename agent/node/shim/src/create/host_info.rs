@@ -5,7 +5,7 @@ use super::rootfs::open_in_root;
 use crate::failure::os_error_text;
 use crate::{cgroup, sys};
 use rustix::fs::{Mode, OFlags};
-use skep_control::model::HostConfig;
+use skep_model::HostConfig;
 use skep_oci::{DEFAULT_DEVICES, Device, HostFacts, SpecInputs};
 use std::collections::BTreeSet;
 use std::io::Read;

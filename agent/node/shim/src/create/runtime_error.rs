@@ -11,7 +11,7 @@ use crate::failure::start_failure;
 use crate::protocol::StartFailure;
 use libcontainer::error::LibcontainerError;
 use libcontainer::syscall::linux::{MountOption, MountRecursive};
-use skep_control::model::HostConfig;
+use skep_model::HostConfig;
 use std::str::FromStr;
 
 /// An error of libcontainer, classified.

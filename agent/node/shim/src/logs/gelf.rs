@@ -5,7 +5,7 @@ use flate2::Compression;
 use flate2::write::{GzEncoder, ZlibEncoder};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use skep_control::model::Labels;
+use skep_model::Labels;
 use std::io::{self, Write as _};
 
 /// Largest datagram, in bytes: it fits an Ethernet frame, as Docker's do.

@@ -2,7 +2,7 @@
 //! for shippers that tail files. Full files are renamed to `.1`, `.2` and so on.
 
 use serde_json::json;
-use skep_control::model::{Labels, WallTime};
+use skep_model::{Labels, WallTime};
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;

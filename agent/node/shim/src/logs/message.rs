@@ -5,7 +5,7 @@ use super::gelf::Gelf;
 use super::line::Line;
 use jiff::tz::Offset;
 use serde::{Deserialize, Serialize};
-use skep_control::model::WallTime;
+use skep_model::WallTime;
 use std::fmt::Write as _;
 
 /// The output format of a log line.
@@ -16,7 +16,7 @@ pub enum LogFormat {
     Journal(Vec<(String, String)>),
     Gelf(Gelf),
     /// Docker's JSON lines with these attributes. They go to a file, not to a server.
-    Json(skep_control::model::Labels),
+    Json(skep_model::Labels),
 }
 
 /// The header fields and format of syslog messages.

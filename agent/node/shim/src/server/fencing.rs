@@ -117,7 +117,7 @@ pub(crate) fn now() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_control::model::{FENCE_GRACE_MS, FenceTiming};
+    use skep_model::{FENCE_GRACE_MS, FenceTiming};
 
     #[test]
     fn an_expired_lease_stops_and_then_kills_the_container() {

@@ -79,7 +79,7 @@ fn user_limits_and_security_options_are_applied() {
     host.nano_cpus = 500_000_000;
     host.security_opt = vec!["no-new-privileges".to_owned()];
     host.tmpfs.insert("/scratch".to_owned(), String::new());
-    host.ulimits.push(skep_control::model::Ulimit {
+    host.ulimits.push(skep_model::Ulimit {
         name: "nofile".to_owned(),
         soft: 77,
         hard: 88,
@@ -165,7 +165,7 @@ fn limits_show_change_and_are_counted() {
         assert!(before.cpu.system > 0 && before.cpu.online > 0);
         // Raise the memory limit above the swap limit, then lower it.
         for megabytes in [300, 32] {
-            let host = skep_control::model::HostConfig {
+            let host = skep_model::HostConfig {
                 memory: megabytes << 20,
                 pids_limit: Some(megabytes),
                 nano_cpus: 250_000_000,

@@ -9,7 +9,7 @@ mod streams;
 use crate::logs;
 use crate::protocol::Chunk;
 use crate::*;
-use skep_control::model::{Argv, ContainerCreate};
+use skep_model::{Argv, ContainerCreate};
 use smol::stream::StreamExt;
 use std::ffi::{CStr, OsString, c_char, c_int};
 use std::os::unix::ffi::OsStringExt;

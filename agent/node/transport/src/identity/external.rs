@@ -20,7 +20,7 @@ use skep_base::error::{Error, Result};
 use skep_base::tls::provider;
 use skep_ca::ca::{IssuedCert, parse_csr, role_ou};
 use skep_ca::certificate::{self, Certificate, parse_pem_certs};
-use skep_control::model::{ClusterId, ExternalCa, NodeRole};
+use skep_model::{ClusterId, ExternalCa, NodeRole};
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use skep_base::error::{Error, Result};
 use skep_base::mirror;
 use skep_control::gossip::Keys;
-use skep_control::model::NodeId;
+use skep_model::NodeId;
 use std::path::Path;
 use std::sync::Arc;
 

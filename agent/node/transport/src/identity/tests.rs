@@ -1,7 +1,7 @@
 //! Tests that a node's identity survives restarts and that invalid credentials are rejected.
 
 use super::*;
-use skep_control::model::NodeRole;
+use skep_model::NodeRole;
 use std::time::Duration;
 
 const NOW: u64 = 1_800_000_000;

@@ -7,7 +7,8 @@ use super::channels;
 use super::connection::Link;
 use crate::channel::codec::{self, FrameError};
 use crate::limits;
-use skep_control::wire::{Channel, PADDING_KIND};
+use skep_control::codec::PADDING_KIND;
+use skep_control::wire::Channel;
 
 /// The most packets of one check. QUIC needs four separate losses.
 const PACKETS_MAX: usize = 16;

@@ -2,7 +2,7 @@
 
 use super::*;
 use skep_base::threads::Task;
-use skep_control::model::Availability;
+use skep_model::Availability;
 
 pub(super) fn join_request(node: &Node) -> JoinRequest {
     JoinRequest {

@@ -172,7 +172,7 @@ fn a_full_control_lane_closes_the_connection() {
         // The events of `two` are not consumed, so its windows fill up, and then the queue.
         let large = Message::Report {
             report: Box::new(Report {
-                description: Some(skep_control::model::NodeDescription {
+                description: Some(skep_model::NodeDescription {
                     hostname: "h".repeat(200_000),
                     ..Default::default()
                 }),

@@ -4,7 +4,7 @@
 //! empty application of a new card.
 
 use super::{Data, Index, Version};
-use skep_control::model::identity::Comparison;
+use skep_model::identity::Comparison;
 
 /// Returns the position of a series and its newest complete version, or why the owner must choose.
 pub fn newest<'a>(series: &[&'a Index]) -> Result<(usize, &'a Version), String> {

@@ -1,7 +1,7 @@
 //! A destination that is a directory of this machine.
 
 use super::{FILE_BYTES_MAX, Files, INDEX_NAMES, SERIES_MAX, read_file};
-use skep_control::model::nightly::BACKUPS_DIR;
+use skep_model::nightly::BACKUPS_DIR;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
 //! What a series has: its versions, their images, and the objects that are to be removed.
 
 use serde::{Deserialize, Serialize};
-use skep_control::model::WallTime;
-use skep_control::model::identity::{Comparison, DataCopy};
+use skep_model::WallTime;
+use skep_model::identity::{Comparison, DataCopy};
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

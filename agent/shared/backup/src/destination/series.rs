@@ -4,7 +4,7 @@ use super::images::JoinedImages;
 use super::object::{ObjectWriter, PART_BYTES, Vault};
 use super::{FILE_BYTES_MAX, Files, INDEX_NAMES, Index, SERIES_MAX, Version, retention};
 use skep_bundle::passphrase::{self, Passphrase, ROUNDS_MAX, SALT_BYTES};
-use skep_control::model::nightly::BACKUPS_DIR;
+use skep_model::nightly::BACKUPS_DIR;
 use std::io::{self, Read};
 use std::num::NonZeroU32;
 use std::sync::Arc;

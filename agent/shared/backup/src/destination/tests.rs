@@ -2,8 +2,8 @@
 
 use super::*;
 use skep_bundle::passphrase::Passphrase;
-use skep_control::model::identity::{DataCopy, DataIdentity};
-use skep_control::model::{SECOND, WallTime};
+use skep_model::identity::{DataCopy, DataIdentity};
+use skep_model::{SECOND, WallTime};
 use skep_tree::{Entry, Format, TarReader, TarWriter};
 use std::collections::BTreeSet;
 use std::fs;

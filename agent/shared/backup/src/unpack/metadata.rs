@@ -81,7 +81,7 @@ pub(super) fn apply(path: &Path, entry: &Entry) -> io::Result<()> {
     if rustix::process::geteuid().is_root() {
         // The export of a replica has the data's identity, which a container and exFAT cannot set.
         // A restore takes it from the backup's index.
-        let identity = skep_control::model::identity::XATTR.as_bytes();
+        let identity = skep_model::identity::XATTR.as_bytes();
         let mut entry = entry.clone();
         entry.xattrs.retain(|xattr| xattr.name != identity);
         return skep_tree::set_metadata(path, &entry, skep_tree::Unsupported::Fail);

@@ -15,7 +15,7 @@ mod device;
 pub(crate) use device::{Device, Directory};
 
 use crate::error::{Error, Result};
-use skep_control::wal::format::OldLogPolicy;
+use skep_model::OldLogPolicy;
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

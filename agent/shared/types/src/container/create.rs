@@ -5,9 +5,7 @@
 
 use crate::go_json::Object;
 use serde::{Deserialize, Serialize, Serializer};
-use skep_control::model::{
-    Config, HealthConfig, HostConfig, Mount, NetworkingConfig, VolumeOptions,
-};
+use skep_model::{Config, HealthConfig, HostConfig, Mount, NetworkingConfig, VolumeOptions};
 use std::collections::BTreeMap;
 
 /// Members of `HostConfig` that are `null` when empty, both in requests and in responses.

@@ -2,7 +2,7 @@
 
 use crate::go_json::is_default;
 use serde::{Deserialize, Serialize};
-use skep_control::model::Argv;
+use skep_model::Argv;
 
 /// The body of `POST /containers/{id}/exec`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

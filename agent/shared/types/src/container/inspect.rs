@@ -4,7 +4,7 @@ use super::create::{HealthConfigRequest, NIL_LISTS, mount_object};
 use crate::go_json::{Object, is_default, null_if_empty};
 use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Serialize, Serializer};
-use skep_control::model::{Config, EndpointSettings, HostConfig, PortBinding, WallTime};
+use skep_model::{Config, EndpointSettings, HostConfig, PortBinding, WallTime};
 use std::collections::BTreeMap;
 
 /// A container's configuration and state.

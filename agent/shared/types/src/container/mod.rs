@@ -26,7 +26,7 @@ pub use written::{FetchedFile, Writing, WrittenFile, WrittenFiles};
 
 use crate::go_json::{is_default, null_if_empty};
 use serde::{Deserialize, Serialize};
-use skep_control::model::WallTime;
+use skep_model::WallTime;
 
 /// The response to creating an exec or committing a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

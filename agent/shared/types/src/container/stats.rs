@@ -2,7 +2,7 @@
 
 use crate::go_json::{is_default, null_if_empty};
 use serde::{Deserialize, Serialize};
-use skep_control::model::{Empty, WallTime};
+use skep_model::{Empty, WallTime};
 use std::collections::BTreeMap;
 
 /// One sample of a container's resource usage.

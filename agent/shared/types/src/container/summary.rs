@@ -4,7 +4,7 @@ use super::inspect::{MountPoint, serialize_endpoints};
 use crate::go_json::is_default;
 use crate::state;
 use serde::{Deserialize, Serialize};
-use skep_control::model::{EndpointSettings, Labels};
+use skep_model::{EndpointSettings, Labels};
 use std::collections::BTreeMap;
 
 /// One container of the list.

@@ -3,7 +3,7 @@
 use super::*;
 use serde::Deserialize;
 use serde_json::json;
-use skep_control::model::NodeId;
+use skep_model::NodeId;
 use std::collections::BTreeMap;
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]

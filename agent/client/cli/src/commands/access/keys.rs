@@ -8,7 +8,7 @@ use skep_client::{Client, RequestError, fleets};
 use skep_console::draft;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::format::{Listing, Row};
-use skep_control::model::access_key::{AccessKey, Role, check_name};
+use skep_model::access_key::{AccessKey, Role, check_name};
 use skep_remote::KeyFile;
 use std::path::Path;
 

@@ -5,10 +5,10 @@
 use skep_base::provision::{BACKUP_FILE, FOUNDER_FILE, SITE_CARD_FILE, TOKEN_FILE};
 use skep_bundle::stack_file::StackFile;
 use skep_console::exit::{self, CliResult, Exit};
-use skep_control::labels::BUNDLE_KEYS_LABEL;
 use skep_images::Platform;
 use skep_images::bundle::Bundle;
 use skep_images::release::Arch;
+use skep_model::labels::BUNDLE_KEYS_LABEL;
 use skep_project::keys::parse_keys;
 use skep_project::preflight;
 use skep_provision::settings::Settings;

@@ -4,8 +4,8 @@ use super::options::compose;
 use crate::args::command::{Arity, Command, Invocation};
 use skep_console::draft;
 use skep_console::exit::{self, CliResult};
-use skep_control::format::json;
 use skep_deploy::compose::{Config, ConfigOptions};
+use skep_templates::json;
 use std::io::Write as _;
 use std::path::Path;
 

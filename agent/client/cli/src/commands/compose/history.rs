@@ -7,9 +7,9 @@ use skep_console::exit::{self, CliResult};
 use skep_console::format::{Listing, Row};
 use skep_console::text::printable;
 use skep_console::time::Timestamp;
-use skep_control::format::json::Value;
-use skep_control::model::replication::WaysBack;
 use skep_data::rollback;
+use skep_model::replication::WaysBack;
+use skep_templates::json::Value;
 use skep_types::timeline::{Entry, Timeline};
 
 /// Messages advise these verbs with the project's name after them.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_control::model::{
+use skep_model::{
     Argv, Config, DeviceRequest, Empty, HostConfig, HostRestartPolicy, Labels, LogConfig,
     NetworkingConfig, PortBinding,
 };

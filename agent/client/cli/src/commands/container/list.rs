@@ -7,7 +7,7 @@ use crate::render::containers::{LISTING, summary_row};
 use skep_client::filters::Filters;
 use skep_client::routes::containers::ListOptions;
 use skep_console::exit::{self, CliResult, Exit};
-use skep_control::format::json::Value;
+use skep_templates::json::Value;
 
 pub(super) const FLAGS: &str = "\
 a all bool Show stopped containers too

@@ -5,7 +5,7 @@ use skep_client::Answer as _;
 use skep_client::routes::logs::LogsOptions;
 use std::io::{self, Write};
 
-use skep_control::model::CONTAINER_NAME_LABEL;
+use skep_model::CONTAINER_NAME_LABEL;
 use skep_types::container::ContainerInspect;
 use skep_types::service::Service;
 

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::Write;
 
-use skep_control::model::{Config, HostConfig};
+use skep_model::{Config, HostConfig};
 use skep_types::container::{CreateRequest, UpdateRequest};
 
 use super::create_options;

@@ -1,6 +1,6 @@
 //! Container commands that need only one API call per container.
 
-use skep_control::model::PortBinding;
+use skep_model::PortBinding;
 
 use crate::args::command::Invocation;
 use crate::args::flags::Flags;

@@ -4,7 +4,7 @@ use crate::args::command::Invocation;
 use crate::render::images::{LISTING, summary_rows};
 use skep_client::filters::Filters;
 use skep_console::exit::CliResult;
-use skep_control::format::json::Value;
+use skep_templates::json::Value;
 
 pub(super) const FLAGS: &str = "\
 a all bool Show intermediate images too

@@ -1,4 +1,4 @@
-//! The `os` commands. [`skep_control::model::os`] defines an OS release.
+//! The `os` commands. [`skep_model::os`] defines an OS release.
 
 mod fetch;
 mod superseded;
@@ -12,8 +12,8 @@ use skep_client::Client;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::format::{Listing, Row};
 use skep_console::time;
-use skep_control::model::clean_name;
 use skep_control::request::check_os_release;
+use skep_model::clean_name;
 use skep_project::PassphraseSource;
 use skep_project::os::{Loaded, bundle, directory};
 use skep_types::os::{BoardSystem, OsUpload};

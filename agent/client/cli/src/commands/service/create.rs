@@ -12,11 +12,11 @@ use crate::opts::service::{parse_generic_resource, parse_preference, split_comma
 use crate::opts::{pairs, resources};
 use skep_client::Client;
 use skep_console::exit::{self, CliResult, Exit};
-use skep_control::model::{
+use skep_deploy::service::{self, SpecDocument};
+use skep_model::{
     ContainerSpec, DnsConfig, Empty, EndpointSpec, Limits, Placement, ReplicatedJob,
     ReplicatedService, ResourceRequirements, Resources, ServiceMode, ServiceSpec, TaskSpec,
 };
-use skep_deploy::service::{self, SpecDocument};
 
 pub(super) fn run(inv: &Invocation) -> CliResult {
     let waiting = Waiting::from_flags(inv)?;

@@ -4,7 +4,7 @@
 use crate::args::flags::Flags;
 use crate::opts::resources;
 use skep_console::exit::CliResult;
-use skep_control::model::{DEVICES_LABEL, DeviceMapping, Labels, PRIVILEGED_LABEL};
+use skep_model::{DEVICES_LABEL, DeviceMapping, Labels, PRIVILEGED_LABEL};
 
 /// Applies `--privileged`, and the devices to add and to remove, to a service's labels.
 pub(super) fn apply_labels(

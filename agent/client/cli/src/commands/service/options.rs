@@ -5,8 +5,8 @@ use crate::args::flags::Flags;
 use skep_client::credentials;
 use skep_console::Interrupt;
 use skep_console::exit::CliResult;
-use skep_control::model::ServiceSpec;
 use skep_deploy::service::WaitOptions;
+use skep_model::ServiceSpec;
 
 pub(super) struct ImageOptions {
     /// The image is pinned to its digest.

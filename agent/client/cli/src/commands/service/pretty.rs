@@ -9,7 +9,7 @@ use skep_client::{Client, RequestError, RequestResult};
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::template::Scope;
 use skep_console::units;
-use skep_control::model::{
+use skep_model::{
     ContainerSpec, Driver, FileKind, HealthConfig, Placement, ResourceRequirements, ServiceMode,
     UpdateConfig, WallTime,
 };

@@ -5,7 +5,7 @@ use crate::render;
 use skep_client::Client;
 use skep_client::filters::Filters;
 use skep_console::exit::{self, CliResult, Exit};
-use skep_control::model::UpdateMessage;
+use skep_model::UpdateMessage;
 use skep_types::service::Service;
 use skep_types::state::UpdateState;
 use skep_types::task::Task;

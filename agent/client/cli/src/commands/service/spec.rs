@@ -9,12 +9,12 @@ use crate::opts::{self, pairs, resources};
 use skep_client::Client;
 use skep_client::filters::Filters;
 use skep_console::exit::{CliResult, Exit};
-use skep_control::model::{
+use skep_control::request::insert_defaults;
+use skep_deploy::service::SpecDocument;
+use skep_model::{
     ConfigReference, ContainerSpec, Driver, FileKind, FileTarget, Mount, NetworkAttachmentConfig,
     PortConfig, ResourceRequirements, RestartPolicy, SecretReference, ServiceSpec, UpdateConfig,
 };
-use skep_control::request::insert_defaults;
-use skep_deploy::service::SpecDocument;
 
 /// [`UpdateConfig::max_failure_ratio`] is in millionths.
 pub(super) const RATIO_SCALE: f64 = 1e6;

@@ -9,8 +9,8 @@ use crate::opts::service::split_command_line;
 use skep_client::Client;
 use skep_client::routes::services::UpdateServiceOptions;
 use skep_console::exit::{self, CliResult, Exit};
-use skep_control::model::{ContainerSpec, HealthConfig, ServiceMode};
 use skep_deploy::service::{self, Request, SpecDocument, Update, replicas_mut};
+use skep_model::{ContainerSpec, HealthConfig, ServiceMode};
 
 struct UpdateOptions {
     image: ImageOptions,

@@ -13,7 +13,7 @@ use crate::opts::service::{parse_generic_resource, parse_preference};
 use crate::opts::{self, pairs};
 use skep_client::Client;
 use skep_console::exit::{CliResult, Exit};
-use skep_control::model::{
+use skep_model::{
     ConfigReference, ContainerSpec, Empty, GenericResource, Labels, Mount, PortConfig, ServiceSpec,
     TaskSpec, Ulimit,
 };

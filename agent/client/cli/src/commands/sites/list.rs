@@ -8,15 +8,15 @@ use skep_console::exit::{self, CliResult, Exit};
 use skep_console::format::{Listing, Row, ellipsis};
 use skep_console::table;
 use skep_console::text::printable;
-use skep_control::format::json::Value;
-use skep_control::format::secrecy;
-use skep_control::model::clean_name;
-use skep_control::model::health::Severity;
-use skep_control::model::site::JobState;
-use skep_control::sites::{Kind, Protection, command_line};
+use skep_model::clean_name;
+use skep_model::health::Severity;
+use skep_model::secrecy;
+use skep_model::site::JobState;
+use skep_site_control::{Kind, Protection, command_line};
 use skep_sites::filter::Filter;
 use skep_sites::requests;
 use skep_sites::survey::{Site, Survey, warn_of_exposure, warn_of_former_url};
+use skep_templates::json::Value;
 use std::collections::BTreeSet;
 
 /// The most characters of a message in the table. `sites ls DIR SITE` has all of it.

@@ -4,8 +4,8 @@ use super::plan::{PrintedReview, print_dry_run};
 use super::{dir, settings};
 use crate::args::command::Invocation;
 use skep_console::exit::{self, CliResult};
-use skep_control::sites::{Rekeying, command_line};
 use skep_project::keys::read_secret_key;
+use skep_site_control::{Rekeying, command_line};
 use skep_sites::members::{self, NamedSites};
 use skep_sites::{cards, channel, removal, some_sites};
 

@@ -4,7 +4,7 @@ use crate::args::command::Invocation;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::units::human_size;
 use skep_console::{prompt, table, term};
-use skep_control::sites::some_of;
+use skep_site_control::some_of;
 use skep_sites::plan::{
     Group, MissingPlatform, Plan, Preview, ReleaseNotes, Review, ServiceChange, ServicePlan,
 };

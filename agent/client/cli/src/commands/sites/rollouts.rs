@@ -6,7 +6,7 @@ use crate::args::command::Invocation;
 use crate::opts;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::text::printable;
-use skep_control::sites::{Rollback, Undone};
+use skep_site_control::{Rollback, Undone};
 use skep_sites::plan::Review as _;
 use skep_sites::rollouts::{self, Pin, PinOptions};
 use skep_sites::some_sites;

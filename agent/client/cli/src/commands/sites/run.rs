@@ -4,7 +4,7 @@ use super::{dir, runnable};
 use crate::args::command::Invocation;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::text::printable;
-use skep_control::sites::command_line;
+use skep_site_control::command_line;
 use skep_sites::filter::Filter;
 use skep_sites::requests::{self, Selection};
 use skep_sites::results::{self, SiteResult};

@@ -1,7 +1,7 @@
 //! Turns the flags that several `sites` commands have into settings and options.
 
 use crate::args::flags::Flags;
-use skep_control::sites::Settings;
+use skep_site_control::Settings;
 use skep_sites::channel::ChannelOptions;
 use skep_sites::release::Secrecy;
 use skep_sites::settings;

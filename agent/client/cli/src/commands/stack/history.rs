@@ -5,10 +5,10 @@ use crate::opts::rollback::{ROLLBACK_FLAGS, rollback_from_flags};
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::format::{Listing, Row};
 use skep_console::time::Timestamp;
-use skep_control::model::replication::WaysBack;
-use skep_control::model::stack::StackRevision;
 use skep_data::rollback::Rollback;
 use skep_deploy::names::check_name;
+use skep_model::replication::WaysBack;
+use skep_model::stack::StackRevision;
 
 pub(super) const HISTORY: Command = Command::new(
     &["stack history"],

@@ -3,13 +3,13 @@
 use crate::args::command::{Arity, Command, Invocation};
 use crate::render;
 use skep_client::filters::Filters;
+use skep_compose::NAMESPACE_LABEL;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::format::{Listing, Row};
 use skep_console::units::natural_key;
-use skep_control::compose::NAMESPACE_LABEL;
-use skep_control::format::json::Value;
 use skep_deploy::names::check_name;
 use skep_deploy::stack;
+use skep_templates::json::Value;
 use std::collections::BTreeMap;
 
 pub(super) const LIST: Command = Command::new(

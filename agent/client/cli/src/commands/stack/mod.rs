@@ -1,7 +1,7 @@
 //! The `stack` commands. A stack is a set of services, networks and other objects described by
 //! Compose files.
 //!
-//! [`skep_control::compose`] interprets the files. [`skep_project`] reads them and the environment.
+//! [`skep_compose`] interprets the files. [`skep_project`] reads them and the environment.
 
 mod deploy;
 mod history;

@@ -5,9 +5,9 @@ use skep_client::Client;
 use skep_client::host::Host;
 use skep_client::routes::swarm::Rotation;
 use skep_console::exit::{self, CliResult, Exit};
-use skep_control::format::json::Value;
-use skep_control::model::{Labels, NodeRole, SECOND};
 use skep_control::request::{JOIN_RESTART_LABEL, JoinLabels};
+use skep_model::{Labels, NodeRole, SECOND};
+use skep_templates::json::Value;
 use skep_types::node::{ManagerStatus, role_name};
 use skep_types::swarm::{JoinAllowance, Swarm};
 

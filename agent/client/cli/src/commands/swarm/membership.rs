@@ -8,9 +8,9 @@ use crate::opts;
 use skep_client::routes::swarm::DEFAULT_LISTEN_ADDR;
 use skep_client::{RequestError, document};
 use skep_console::exit::{self, CliResult, Exit};
-use skep_control::format::json::Value;
-use skep_control::model::NodeRole;
 use skep_control::request::SwarmInit;
+use skep_model::NodeRole;
+use skep_templates::json::Value;
 use skep_types::state::Availability;
 use skep_types::swarm::JoinRequest;
 

@@ -6,8 +6,8 @@ use crate::args::flags::Flags;
 use crate::opts::parse_external_ca;
 use skep_client::document;
 use skep_console::exit::CliResult;
-use skep_control::format::json::Value;
-use skep_control::model::{WORKER_ACCESS_LABEL, WorkerAccess};
+use skep_model::{WORKER_ACCESS_LABEL, WorkerAccess};
+use skep_templates::json::Value;
 
 /// `None` leaves a setting as it is. Durations are in nanoseconds.
 pub(super) struct Settings<'a> {

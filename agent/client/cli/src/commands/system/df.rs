@@ -5,7 +5,7 @@ use crate::render::{containers, images, volumes};
 use skep_console::exit::{self, CliResult};
 use skep_console::format::{Listing, Row};
 use skep_console::units;
-use skep_control::format::json::Value;
+use skep_templates::json::Value;
 use skep_types::container::ContainerSummary;
 use skep_types::image::{ImageSummary, NOT_COMPUTED};
 use skep_types::state::RunState;

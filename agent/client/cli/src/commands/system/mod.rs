@@ -24,7 +24,7 @@ use skep_console::stdcopy;
 use skep_console::template::{Scope, Template};
 use skep_console::time::Timestamp;
 use skep_console::{table, units};
-use skep_control::format::json::Value;
+use skep_templates::json::Value;
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::new(

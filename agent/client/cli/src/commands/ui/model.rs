@@ -5,8 +5,8 @@
 
 use crate::health::findings::Finding;
 use serde::Serialize;
-use skep_control::model::access_key::Role;
-use skep_control::model::{Labels, Mount, STACK_LABEL};
+use skep_model::access_key::Role;
+use skep_model::{Labels, Mount, STACK_LABEL};
 use skep_types::condition::Condition;
 use skep_types::overview::TaskSummary;
 use skep_types::state::TaskState;

@@ -6,7 +6,7 @@ use super::time::from_node;
 use super::upstream::{REQUEST_TIMEOUT, gather, reason};
 use serde_json::{Value, json};
 use skep_client::{RequestError, RequestResult};
-use skep_control::model::updates::{ImageStatus, short_digest};
+use skep_model::updates::{ImageStatus, short_digest};
 use skep_types::timeline::Timeline;
 use std::sync::Arc;
 

@@ -10,7 +10,7 @@ use hyper::header::{CONTENT_DISPOSITION, HeaderValue};
 use hyper::http::request::Parts;
 use serde_json::json;
 use skep_client::RequestResult;
-use skep_control::model::WallTime;
+use skep_model::WallTime;
 use std::collections::VecDeque;
 
 /// The matches that a page gets.

@@ -3,8 +3,8 @@
 use super::links;
 use super::model::{self, NodeDetail, NodeEvent, Sample, Swarm, SwarmState, Update};
 use crate::health::doctor;
-use skep_control::labels::UPDATE_LABEL;
-use skep_control::model::STACK_LABEL;
+use skep_model::STACK_LABEL;
+use skep_model::labels::UPDATE_LABEL;
 use skep_types::machine::{NodeReport, Vitals};
 use skep_types::node::{GossipStatus, Load, Node};
 use skep_types::overview::Changes;

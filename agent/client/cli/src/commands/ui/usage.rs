@@ -6,7 +6,7 @@ use crate::containers::stats::{cpu_percent, memory_used};
 use serde_json::{Value, json};
 use skep_client::RequestResult;
 use skep_client::filters::Filters;
-use skep_control::model::STACK_LABEL;
+use skep_model::STACK_LABEL;
 use skep_types::container::ContainerStats;
 use std::sync::Arc;
 use std::time::Duration;

@@ -11,9 +11,9 @@ use skep_backup::sections::{Index, Section, Sections};
 use skep_bundle::passphrase::Passphrase;
 use skep_client::scripted::{Fault, Request, ScriptedNode};
 use skep_console::meter::Meter;
-use skep_control::model::identity::{DataCopy, DataIdentity};
-use skep_control::model::{self, PROJECT_DRIVER, WallTime};
 use skep_control::state::{Backup, Change};
+use skep_model::identity::{DataCopy, DataIdentity};
+use skep_model::{PROJECT_DRIVER, WallTime};
 use std::io;
 use std::ops::Range;
 
@@ -89,10 +89,10 @@ fn copy(origin: u64, marks: &[u32]) -> DataCopy {
 
 fn backup_of(specs: &[ServiceSpec]) -> Opened {
     let services = specs.iter().map(|spec| {
-        Change::PutService(Box::new(model::Service {
+        Change::PutService(Box::new(skep_model::Service {
             id: spec.name.as_str().into(),
             spec: spec.clone(),
-            ..model::Service::default()
+            ..skep_model::Service::default()
         }))
     });
     let mut state = State::default();

@@ -2,12 +2,12 @@
 
 use serde_json::json;
 use skep_client::scripted::{Reply, Request, Script};
-use skep_control::model::backup::SavedVolume;
-use skep_control::model::data_restore::{DataRestore, Handover, RestoreStage};
-use skep_control::model::identity::DataCopy;
-use skep_control::model::stack::{RevisionStatus, StackReport, StackRevision};
-use skep_control::model::{self, ServiceSpec};
 use skep_control::state::{may_run_on, uses_saved};
+use skep_model::ServiceSpec;
+use skep_model::backup::SavedVolume;
+use skep_model::data_restore::{DataRestore, Handover, RestoreStage};
+use skep_model::identity::DataCopy;
+use skep_model::stack::{RevisionStatus, StackReport, StackRevision};
 use skep_types::backup::{Replacement, RestoreSession};
 use skep_types::node::Node;
 use skep_types::service::Service;
@@ -55,7 +55,8 @@ pub(super) fn nodes() -> Vec<Node> {
 }
 
 pub(super) fn runs(spec: &ServiceSpec) -> bool {
-    (spec.mode.is_global() || spec.mode.replicas() > 0) && may_run_on(spec, &model::Node::default())
+    (spec.mode.is_global() || spec.mode.replicas() > 0)
+        && may_run_on(spec, &skep_model::Node::default())
 }
 
 fn list<T: serde::Serialize>(items: impl Iterator<Item = T>) -> Reply {
@@ -184,14 +185,18 @@ impl Script for Swarm {
                 if !deploy.options.dry_run {
                     self.put(deploy.services);
                 }
-                let mut report = StackReport::default();
-                report.revision = Some(1);
+                let report = StackReport {
+                    revision: Some(1),
+                    ..StackReport::default()
+                };
                 Reply::json(&report)
             }
             ("GET", ["stacks", _]) => {
-                let mut revision = StackRevision::default();
-                revision.number = 1;
-                revision.status = RevisionStatus::Deployed;
+                let revision = StackRevision {
+                    number: 1,
+                    status: RevisionStatus::Deployed,
+                    ..StackRevision::default()
+                };
                 let mut stack = Stack::default();
                 stack.history.revisions.push(revision);
                 Reply::json(&stack)

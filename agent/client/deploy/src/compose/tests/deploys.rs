@@ -7,8 +7,8 @@ use crate::compose::{
 };
 use skep_client::wait::{Outcome, Wait};
 use skep_console::exit::Exit;
-use skep_control::model::HELD_LABEL;
-use skep_control::model::stack::ServicePhase;
+use skep_model::HELD_LABEL;
+use skep_model::stack::ServicePhase;
 use std::cell::RefCell;
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};

@@ -7,7 +7,7 @@ use crate::compose::deployed::DeployedProject;
 use crate::compose::repeats::{Repeats, without_restart};
 use crate::compose::{AbortOptions, AttachEnd, AttachOptions, ContainerExit, UpOptions};
 use skep_console::exit::CliResult;
-use skep_control::model::stack::ServicePhase;
+use skep_model::stack::ServicePhase;
 use skep_types::state::TaskState;
 use std::cell::RefCell;
 

@@ -3,7 +3,7 @@
 use super::{NOTHING, Shop, assert_fails_with, keys};
 use crate::compose::fetch::Fetched;
 use crate::compose::{RunOptions, WaitOptions};
-use skep_control::model::ContainerSpec;
+use skep_model::ContainerSpec;
 use skep_tree::{Entry, Format, Kind, TarWriter};
 use skep_types::container::{Writing, WrittenFile};
 use std::fs;

@@ -3,7 +3,7 @@
 use super::{APP_AND_DB, Shop, assert_fails_with};
 use crate::compose::{ConfigOptions, Container, PsOptions};
 use serde_json::{Value, json};
-use skep_control::model::stack::{RevisionStatus, StackHistory, StackRevision};
+use skep_model::stack::{RevisionStatus, StackHistory, StackRevision};
 use skep_types::state::{RunState, TaskState};
 use std::path::Path;
 
@@ -102,10 +102,12 @@ fn a_failed_release_is_named_until_the_user_has_dealt_with_it() {
     };
     let mut history = StackHistory::default();
     for (number, status) in [(1, RevisionStatus::Deployed), (2, RevisionStatus::Failed)] {
-        let mut revision = StackRevision::default();
-        revision.number = number;
-        revision.status = status;
-        revision.message = format!("reason {number}");
+        let revision = StackRevision {
+            number,
+            status,
+            message: format!("reason {number}"),
+            ..StackRevision::default()
+        };
         history.revisions.push(revision);
     }
     history.rollout.revision = 2;

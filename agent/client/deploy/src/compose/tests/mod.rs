@@ -18,7 +18,7 @@ use crate::sources::ComputerOptions;
 use skep_client::Client;
 use skep_client::scripted::ScriptedNode;
 use skep_console::exit::CliResult;
-use skep_control::model::{ServiceSpec, is_one_off};
+use skep_model::{ServiceSpec, is_one_off};
 use std::fs;
 use std::sync::MutexGuard;
 use swarm::Swarm;

@@ -7,7 +7,7 @@ use crate::compose::{
 use skep_client::scripted::Fault;
 use skep_client::wait::now;
 use skep_console::exit::CliResult;
-use skep_control::model::stack::ServicePhase;
+use skep_model::stack::ServicePhase;
 use skep_types::state::{RunState, TaskState};
 use std::time::Duration;
 

@@ -3,13 +3,13 @@
 use serde_json::{Value, json};
 use skep_bundle::stack_file::StackFile;
 use skep_client::scripted::{Reply, Request, Script};
-use skep_control::model::stack::{
+use skep_images::Digest;
+use skep_images::bundle::Bundle;
+use skep_model::stack::{
     RevisionStatus, ServiceAction, ServiceChange, ServicePhase, ServiceProgress, StackHistory,
     StackReport, StackRevision,
 };
-use skep_control::model::{HELD_LABEL, ServiceSpec, WallTime};
-use skep_images::Digest;
-use skep_images::bundle::Bundle;
+use skep_model::{HELD_LABEL, ServiceSpec, WallTime};
 use skep_types::bundle::{DeployEvent, DeployRequest, LatestLoad, Step};
 use skep_types::container::WrittenFile;
 use skep_types::service::Service;
@@ -192,8 +192,10 @@ impl Swarm {
 
     fn stack(&self) -> Stack {
         let mut stack = Stack { ..Stack::default() };
-        let mut revision = StackRevision::default();
-        revision.status = RevisionStatus::Deployed;
+        let revision = StackRevision {
+            status: RevisionStatus::Deployed,
+            ..StackRevision::default()
+        };
         stack.history.revisions.push(revision);
         if let Some(history) = &self.history {
             stack.history.clone_from(history);
@@ -204,8 +206,10 @@ impl Swarm {
                     && task.desired_state == TaskState::Shutdown
                     && task.status.state == TaskState::Running
             });
-            let mut progress = ServiceProgress::default();
-            progress.is_settled = !is_stopping || self.is_pi2_down;
+            let mut progress = ServiceProgress {
+                is_settled: !is_stopping || self.is_pi2_down,
+                ..ServiceProgress::default()
+            };
             if let Some(phase) = self.stuck.get(name) {
                 progress.is_settled = false;
                 progress.phase = *phase;

@@ -5,7 +5,7 @@ use super::volumes::VolumeCopy;
 use crate::project::obstacles::Obstacles;
 use skep_console::exit;
 use skep_console::text::printable;
-use skep_control::model::{Mount, PortConfig, is_ordinary_path};
+use skep_model::{Mount, PortConfig, is_ordinary_path};
 use skep_types::container::Port;
 use skep_types::local_docker::DockerContainer;
 use std::collections::BTreeSet;

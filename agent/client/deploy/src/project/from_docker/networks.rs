@@ -6,7 +6,7 @@ use crate::project::target::Target;
 use skep_bundle::specs;
 use skep_client::Client;
 use skep_console::exit::{CliResult, Exit};
-use skep_control::model::{ENCRYPTED_OPTION, MTU_OPTION, NetworkSpec};
+use skep_model::{ENCRYPTED_OPTION, MTU_OPTION, NetworkSpec};
 use skep_project::Project;
 use skep_types::network::Network;
 use std::collections::BTreeSet;

@@ -14,7 +14,7 @@ use skep_backend::{Container, Containers, Event, EventKind, Events, Peers};
 use skep_base::error::{Error, Result};
 use skep_base::threads::{Task, spawn};
 use skep_control::engine::Contact;
-use skep_control::model::{Labels, NodeId};
+use skep_model::{Labels, NodeId};
 use skep_types::system;
 use smol::channel::{Sender, bounded};
 use smol::future::FutureExt as _;

@@ -14,7 +14,7 @@ use skep_backend::{Containers, Peers, SwarmView};
 use skep_base::error::{Kind, Result};
 use skep_base::threads::{spawn, unblock};
 use skep_control::engine::Contact;
-use skep_control::model::WallTime;
+use skep_model::WallTime;
 use skep_types::container::{ContainerInspect, ContainerSummary};
 use skep_types::state::RunState;
 use std::cmp::Reverse;

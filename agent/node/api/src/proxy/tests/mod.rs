@@ -4,7 +4,7 @@ pub(crate) mod stub;
 mod unused;
 
 use skep_backend::{Leadership, PeerStream};
-use skep_control::model::WorkerAccess;
+use skep_model::WorkerAccess;
 use smol::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use std::time::{Duration, Instant};
 use stub::{Lan, Stub, StubListener, connect, contact, send_raw, send_request};

@@ -12,19 +12,19 @@ use skep_base::error::{Error, Result};
 use skep_control::distribution::copies::Removal;
 use skep_control::engine::Contact;
 use skep_control::health::SentAlerts;
-use skep_control::model::backup::{BoundPath, HeldCopy};
-use skep_control::model::identity::DataCopy;
-use skep_control::model::os::{OsInventory, OsOrder};
-use skep_control::model::replication::{
+use skep_images::transfer::Transfer;
+use skep_images::{Digest, Distribution, ImageUse, Platform, Store};
+use skep_model::backup::{BoundPath, HeldCopy};
+use skep_model::identity::DataCopy;
+use skep_model::os::{OsInventory, OsOrder};
+use skep_model::replication::{
     ReplicatedVolume, RestorePoint, RestoreRequest, VolumeReply, VolumeRequest,
 };
-use skep_control::model::stack::{StackReport, StackRequest};
-use skep_control::model::{
+use skep_model::stack::{StackReport, StackRequest};
+use skep_model::{
     Cluster, EndpointSettings, Network, NetworkId, NetworkSpec, TlsDescription, UpgradeOrder,
     UpgradeReport, WallTime,
 };
-use skep_images::registry::Transfer;
-use skep_images::{Digest, Distribution, ImageUse, Platform, Store};
 use skep_types::backup::{ContainerFiles, FoundPath, FoundSource, Measured, Replacement};
 use skep_types::condition::Conditions;
 use skep_types::history::{HistoryQuery, NodeHistory};
@@ -137,6 +137,10 @@ impl Alerts for Stub {
 }
 
 impl Images for Stub {
+    fn registries(&self) -> &skep_registry::Registries {
+        unreachable!("these tests do not use a registry")
+    }
+
     fn images(&self) -> &Store {
         unreachable!("these tests do not use the image store")
     }

@@ -5,7 +5,7 @@ use super::{LogSource, LogSources, SOURCES_MAX, current_sources};
 use skep_backend::{ContainerStdio, LogLine, LogQuery, LogStream, Peers, StdStream};
 use skep_base::error::{Error, Kind, Result};
 use skep_base::threads::Task;
-use skep_control::model::{Labels, WallTime};
+use skep_model::{Labels, WallTime};
 use smol::channel::{Receiver, Sender, bounded};
 use smol::future::FutureExt as _;
 use smol::stream::StreamExt as _;

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use skep_backend::{ContainerStdio, Peers, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{ApiError, View};
-use skep_control::model::{Labels, NodeId, Task, TaskState};
+use skep_model::{Labels, NodeId, Task, TaskState};
 use std::collections::BTreeSet;
 
 /// Maximum containers whose logs are merged, newest tasks of each slot first. Each costs a stream
@@ -211,7 +211,7 @@ async fn container_logs<B: ContainerStdio>(call: Call<B>) -> Result<Reply> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_control::model::{ContainerStatus, Meta, TaskStatus};
+    use skep_model::{ContainerStatus, Meta, TaskStatus};
 
     #[test]
     fn a_source_names_node_service_and_task() {

@@ -12,7 +12,7 @@ use crate::time::parse_timestamp;
 use hyper::body::Bytes;
 use skep_backend::{ContainerStdio, LogLine, LogQuery, LogStream, Peers, StdStream};
 use skep_base::error::{Error, Kind, Result};
-use skep_control::model::{Labels, SECOND, WallTime};
+use skep_model::{Labels, SECOND, WallTime};
 use smol::stream::StreamExt as _;
 use std::time::Duration;
 

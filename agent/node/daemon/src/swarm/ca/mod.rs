@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use skep_base::error::{Error, Result};
 use skep_base::mutex::lock;
 use skep_control::engine::Contact;
-use skep_control::model::{Cluster, TlsDescription};
+use skep_model::{Cluster, TlsDescription};
 use skep_transport::identity::{Identity, TlsInfo};
 use std::sync::{Arc, Mutex};
 

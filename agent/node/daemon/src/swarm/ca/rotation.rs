@@ -9,7 +9,7 @@ use super::{CaState, CertificateAuthority, tls_description};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{CaRotate, Request};
 use skep_control::membership::rotation::{self, RotationProgress};
-use skep_control::model::{CaConfig, Cluster, ExternalCa, NodeRole};
+use skep_model::{CaConfig, Cluster, ExternalCa, NodeRole};
 use skep_transport::identity::RootCa;
 
 impl CertificateAuthority {

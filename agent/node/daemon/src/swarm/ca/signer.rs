@@ -8,7 +8,7 @@ use super::CertificateAuthority;
 use skep_base::error::Result;
 use skep_base::mutex::lock;
 use skep_base::threads::unblock;
-use skep_control::model::{Cluster, ExternalCa, NodeRole};
+use skep_model::{Cluster, ExternalCa, NodeRole};
 use skep_transport::identity::{ExternalCaClient, Membership, RootCa};
 use std::net::SocketAddr;
 use std::time::Duration;

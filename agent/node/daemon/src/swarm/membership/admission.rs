@@ -58,7 +58,7 @@ impl Swarm {
                 request.description = payload.encode()?;
                 self.forward_join(&leader, &request).await
             }
-            JoinHandling::Forward(_) => Err(Error::unavailable(skep_control::error::NO_LEADER)),
+            JoinHandling::Forward(_) => Err(Error::unavailable(skep_model::error::NO_LEADER)),
         }
     }
 
@@ -129,5 +129,5 @@ impl Swarm {
 }
 
 fn no_leader() -> Error {
-    Error::unavailable(skep_control::error::NO_LEADER)
+    Error::unavailable(skep_model::error::NO_LEADER)
 }

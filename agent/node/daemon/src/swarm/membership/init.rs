@@ -8,7 +8,7 @@ use crate::swarm::peer::advertise_addr::NodeAddrs;
 use crate::swarm::{Swarm, already_in_swarm, lock};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{BootstrapCa, Input, Request, RequestReply, SwarmInit};
-use skep_control::model::CaConfig;
+use skep_model::CaConfig;
 use skep_transport::identity::RootCa;
 
 impl Swarm {

@@ -10,7 +10,7 @@ use skep_backend::JoinRequest;
 use skep_base::error::{Error, Kind, Result};
 use skep_base::threads::Task;
 use skep_control::engine::{Input, NodeMembership};
-use skep_control::model::{Availability, NodeRole};
+use skep_model::{Availability, NodeRole};
 use skep_transport::identity::JoinToken;
 use skep_transport::{Admission, JoinDecision, JoinError, Transport};
 use smol::channel::{Sender, bounded};

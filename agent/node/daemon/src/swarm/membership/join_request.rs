@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use skep_base::error::{Error, Result};
-use skep_control::model::{NodeDescription, NodeRole};
+use skep_model::{NodeDescription, NodeRole};
 use skep_transport::identity::{digest, parse_pem_certs};
 
 /// The payload of [`JoinRequest::description`], which describes the requesting node.

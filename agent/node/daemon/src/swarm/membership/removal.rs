@@ -5,7 +5,7 @@ use crate::swarm::{Swarm, lock};
 use skep_base::clock::monotonic;
 use skep_control::engine::Input;
 use skep_control::membership::removal::RemovalDetector;
-use skep_control::model::NodeId;
+use skep_model::NodeId;
 
 impl Swarm {
     /// Records that the peer `by` rejected this node as removed.

@@ -8,7 +8,7 @@ use skep_base::error::{Error, Result};
 use skep_control::engine::{Contact, Input, View};
 use skep_control::membership::renewal::{self, CertificateStatus, Issuer, RenewalOutcome};
 use skep_control::membership::rotation;
-use skep_control::model::{Availability, NodeId, NodeRole};
+use skep_model::{Availability, NodeId, NodeRole};
 use skep_transport::identity::{Certificate, Clock, Membership, digest, parse_pem_certs};
 use skep_transport::{Admission, JoinDecision, JoinRequest};
 use smol::future::FutureExt as _;

@@ -7,10 +7,10 @@ use crate::swarm::Swarm;
 use skep_backend::{Peers, RestoreProgress, RestoreWithVolumes};
 use skep_base::error::{Error, Result};
 use skep_base::threads::unblock;
-use skep_control::model::backup::{SavedVolume, VolumePlan};
-use skep_control::model::identity::Comparison;
 use skep_control::request::VolumeRestore;
 use skep_executor::RestoreStaging;
+use skep_model::backup::{SavedVolume, VolumePlan};
+use skep_model::identity::Comparison;
 use skep_types::backup::Replacement;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -8,7 +8,7 @@ use skep_backend::PeerStream;
 use skep_base::mutex::lock;
 use skep_base::threads::Task;
 use skep_control::engine::{Peer, View};
-use skep_control::model::{NodeRole, WorkerAccess};
+use skep_model::{NodeRole, WorkerAccess};
 use skep_transport::Stream;
 use smol::future::FutureExt as _;
 use smol::io::{AsyncRead, AsyncWrite};

@@ -8,7 +8,7 @@ use crate::swarm::{Swarm, lock};
 use skep_base::error::Result;
 use skep_base::threads::Task;
 use skep_control::engine::{Contact, Datagram, Input, Message, Trust};
-use skep_control::model::NodeRole;
+use skep_model::NodeRole;
 use skep_transport::identity::Membership;
 use skep_transport::{Event, Settings, Transport};
 use smol::channel::{Receiver, bounded};

@@ -5,10 +5,10 @@ mod lease;
 use super::Images;
 use skep_base::error::{Error, Kind, Result};
 use skep_base::mutex::lock;
-use skep_control::model::{ContainerCreate, FileId, Labels, TaskId};
-use skep_images::registry::Login;
 use skep_images::{Hold, Image, Platform, Reference};
+use skep_model::{ContainerCreate, FileId, Labels, TaskId};
 use skep_oci::task::SERVICE_ID_LABEL;
+use skep_registry::Login;
 use smol::future::or;
 use smol::lock::{Semaphore, SemaphoreGuard};
 use std::collections::BTreeMap;
@@ -217,8 +217,13 @@ impl Puller {
                 }
             };
             let platform = Platform::host();
-            let pulled =
-                images.try_pull(&reference, Some(&platform), login.as_ref(), check_cancelled);
+            let pulled = puller.images.registries.pull(
+                images,
+                &reference,
+                Some(&platform),
+                login.as_ref(),
+                check_cancelled,
+            );
             let pulled = pulled.map_err(|failure| {
                 let error = Error::from(failure.error);
                 if let Some(wait) = failure.retry_after {

@@ -3,7 +3,7 @@
 use super::{Address, Unreachable, hostname, selected_attributes};
 use crate::container::record::Record;
 use skep_base::error::{Error, Result};
-use skep_control::model::Labels;
+use skep_model::Labels;
 use skep_shim::logs::{Gelf, GelfFraming, LogAddress, LogFormat};
 
 pub(super) const OPTIONS: &[&str] = &[

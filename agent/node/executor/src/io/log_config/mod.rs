@@ -11,12 +11,12 @@ use regex::Regex;
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use skep_base::error::{Error, Result};
-use skep_control::format::golang::{Docker, Template};
-use skep_control::format::json::Value;
-use skep_control::model::{Labels, LogConfig};
+use skep_model::{Labels, LogConfig};
 use skep_shim::logs::{
     ClientTlsOptions, LogAddress, LogFormat, LogForwarding, Options, Syslog, SyslogFormat,
 };
+use skep_templates::golang::{Docker, Template};
+use skep_templates::json::Value;
 use std::io;
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixDatagram;

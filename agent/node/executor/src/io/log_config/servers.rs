@@ -11,7 +11,7 @@ use crate::paths::Paths;
 use skep_base::error::Result;
 use skep_base::mutex::lock;
 use skep_base::threads::unblock;
-use skep_control::model::{ContainerId, WallTime};
+use skep_model::{ContainerId, WallTime};
 use skep_oci::task::SERVICE_ID_LABEL;
 use skep_shim::logs::Options;
 use std::collections::BTreeMap;

@@ -6,7 +6,7 @@ use super::{RestoreStaging, Session, lost};
 use serde::{Deserialize, Serialize};
 use skep_base::disk::{self, Durability};
 use skep_base::error::Result;
-use skep_control::model::backup::SavedVolume;
+use skep_model::backup::SavedVolume;
 use skep_types::backup::KEPT_INFIX;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;

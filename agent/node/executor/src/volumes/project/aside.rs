@@ -11,7 +11,7 @@ use crate::volumes::{Volume, Volumes};
 use skep_backend::SET_ASIDE_INFIX;
 use skep_base::disk;
 use skep_base::error::Result;
-use skep_control::model::{Labels, PROJECT_DRIVER};
+use skep_model::{Labels, PROJECT_DRIVER};
 use skep_tree::Inode;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

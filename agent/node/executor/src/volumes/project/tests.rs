@@ -167,7 +167,7 @@ fn a_release_changes_only_what_the_application_left_alone() {
 }
 
 /// Returns a moment that no file's time equals, although those are coarse.
-fn moment() -> skep_control::model::WallTime {
+fn moment() -> skep_model::WallTime {
     let tick = std::time::Duration::from_millis(20);
     std::thread::sleep(tick);
     let now = crate::time::now();

@@ -5,7 +5,7 @@
 use super::{Scratch, invalid};
 use crate::volumes::Volumes;
 use skep_backend::MovedDirectory;
-use skep_control::model::PROJECT_DRIVER;
+use skep_model::PROJECT_DRIVER;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};

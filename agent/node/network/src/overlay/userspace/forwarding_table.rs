@@ -7,8 +7,8 @@
 //! containers' MAC addresses, so a compromised node cannot impersonate others.
 
 use super::neighbor_proxy::{self, NeighborPacket};
-use skep_control::model::NodeId;
 use skep_control::wire::Contact;
+use skep_model::NodeId;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -8,7 +8,7 @@ use crate::index::Index;
 use crate::manifest::{Id, Mark};
 use crate::store::replica::Replica;
 use serde::{Deserialize, Serialize};
-use skep_control::model::replication::PointLabel;
+use skep_model::replication::PointLabel;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

@@ -13,7 +13,7 @@ use crate::manifest::{self, Id, Mark, ROOT, Record};
 use crate::store::replica::ids_in;
 use crate::store::{Store, data};
 use rustix::fs::FileType;
-use skep_control::model::replication::RestorePoint;
+use skep_model::replication::RestorePoint;
 use skep_tree::{Entry, Format, TarWriter};
 use std::collections::{HashMap, HashSet};
 use std::fs::File;

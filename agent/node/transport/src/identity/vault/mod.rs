@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 use skep_base::error::{Error, Result};
 use skep_base::{damage, disk, mirror};
 use skep_control::engine::{KEY_BYTES, LogKey, LogKeys};
-use skep_control::model::{Lock, UnlockKey};
+use skep_model::{Lock, UnlockKey};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

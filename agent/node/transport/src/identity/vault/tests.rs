@@ -3,7 +3,7 @@
 use super::*;
 use crate::identity::node_id;
 use skep_base::error::Kind;
-use skep_control::model::NodeId;
+use skep_model::NodeId;
 use std::os::unix::fs::PermissionsExt;
 
 struct TempDir {

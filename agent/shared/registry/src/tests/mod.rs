@@ -1,0 +1,4 @@
+//! The client against mock registries, with a real store.
+
+mod http;
+mod pulls;

@@ -1,0 +1,13 @@
+//! The data that tasks mount: local volumes, host paths and a project's files.
+
+mod data_mounts;
+mod host_path;
+mod project_mount;
+mod storage;
+mod volume;
+
+pub use data_mounts::*;
+pub use host_path::*;
+pub use project_mount::*;
+pub use storage::*;
+pub use volume::*;

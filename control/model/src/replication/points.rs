@@ -1,0 +1,338 @@
+//! *Restore points*: earlier instants of a volume, which the node of a replica keeps.
+//!
+//! A replica makes its hourly points by itself. For a release or a restore, the leader writes a
+//! [`PointOrder`], which the primary's node carries out.
+
+use super::Epoch;
+use crate::*;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// The driver option that sets how long points are kept.
+pub const KEEP_OPTION: &str = "keep";
+const DAY_MS: u64 = 24 * 3_600_000;
+pub const KEEP_MS_DEFAULT: u64 = 7 * DAY_MS;
+const KEEP_DAYS_MAX: u64 = 365;
+/// The refusal of a restore has these words if the same request can succeed once a point is made.
+pub const MAKING_POINT: &str = "making a restore point";
+
+/// Parses the value of [`KEEP_OPTION`] to milliseconds.
+///
+/// # Errors
+/// Names the values that the option takes.
+pub fn parse_keep(text: &str) -> Result<u64, String> {
+    let days = text.strip_suffix('d').and_then(|days| days.parse().ok());
+    let millis = match days {
+        Some(days) => DAY_MS.checked_mul(days),
+        None => skep_units::parse_duration(text)
+            .ok()
+            .and_then(|nanos| u64::try_from(nanos).ok())
+            .map(|nanos| nanos.div_ceil(1_000_000)),
+    };
+    millis
+        .filter(|millis| *millis <= KEEP_DAYS_MAX * DAY_MS)
+        .ok_or_else(|| format!("use a duration such as 36h or 7d, up to {KEEP_DAYS_MAX}d, or 0"))
+}
+
+/// Reverses [`parse_keep`].
+pub fn keep_text(millis: u64) -> String {
+    match millis {
+        0 => "0".to_owned(),
+        _ if millis.is_multiple_of(DAY_MS) => format!("{}d", millis / DAY_MS),
+        _ => super::duration(millis),
+    }
+}
+
+/// The change of a stack's revision that followed a point. Both numbers are equal if the services
+/// were changed without a deploy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ReleaseStep {
+    pub stack: String,
+    pub from: u64,
+    pub to: u64,
+}
+
+/// What a point is called, and why it was made. Points with one name are one instant, also across
+/// the volumes of a group.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PointLabel {
+    pub name: String,
+    pub cause: String,
+    pub release: Option<ReleaseStep>,
+}
+
+impl PointLabel {
+    /// The name has a random part, because a board without a clock repeats its times.
+    pub fn new(time: WallTime, random: u64, cause: impl Into<String>) -> Self {
+        let digits: String = time
+            .to_string()
+            .chars()
+            .filter(char::is_ascii_digit)
+            .collect();
+        let date = digits.get(..8).unwrap_or_default();
+        let clock = digits.get(8..14).unwrap_or_default();
+        Self {
+            name: format!("{date}-{clock}-{:04x}", random & 0xffff),
+            cause: cause.into(),
+            release: None,
+        }
+    }
+}
+
+/// A point on one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RestorePoint {
+    #[serde(flatten)]
+    pub label: PointLabel,
+    #[serde(rename = "NodeID")]
+    pub node_id: NodeId,
+    pub hostname: String,
+    /// The epoch and the primary's time of the last change that the point has.
+    pub epoch: u64,
+    pub changed_at: WallTime,
+    /// By the clock of the point's node.
+    pub created_at: WallTime,
+    /// The space of the blocks that only this point and earlier ones have.
+    pub bytes: u64,
+}
+
+/// Returns the point that has the data with which revision `target` of a stack last ran. `points`
+/// are a volume's, oldest first. It serves for releases that no [`ReleaseLog`](super::ReleaseLog) has.
+pub fn point_of_revision<'a>(
+    points: &'a [RestorePoint],
+    stack: &str,
+    target: u64,
+    undoes_change_by_hand: bool,
+) -> Option<&'a RestorePoint> {
+    let steps = points.iter().rev().filter_map(|point| {
+        let step = point.label.release.as_ref()?;
+        (step.stack == stack).then_some((point, step))
+    });
+    let found = if undoes_change_by_hand {
+        // The rollback undoes all changes since the deploy, so the first of them counts.
+        steps
+            .take_while(|(_, step)| step.from == target && step.to == target)
+            .last()
+    } else {
+        steps
+            .into_iter()
+            .find(|(_, step)| step.from == target && step.to != target)
+    };
+    found.map(|(point, _)| point)
+}
+
+/// What Raft holds about a volume's points.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PointPolicy {
+    /// `None` unless the option is written.
+    pub keep_ms: Option<u64>,
+    /// The nodes that have points and may no longer hold the volume's data.
+    pub barred: BTreeSet<NodeId>,
+    /// What the volume's services ran when the leader last ordered a point.
+    pub release: Option<RunningRelease>,
+    pub last_restore: Option<RestoreOutcome>,
+    /// No other node can keep points, so the primary's node keeps them on its own disk.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_on_primary: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub handover: Option<Handover>,
+}
+
+/// A copy of the points of a node that is drained, so that they outlast its removal.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Handover {
+    pub from: NodeId,
+    pub to: NodeId,
+}
+
+impl PointPolicy {
+    /// Returns how long `node` keeps the volume's points, in milliseconds.
+    pub fn keep_ms_on(&self, node: &NodeId) -> u64 {
+        if self.barred.contains(node) {
+            0
+        } else {
+            self.keep_ms.unwrap_or(KEEP_MS_DEFAULT)
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RunningRelease {
+    /// A checksum of the services' task templates.
+    pub checksum: u32,
+    /// The stack's revision, or 0.
+    pub revision: u64,
+}
+
+/// How a volume's part of an order to restore has ended.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RestoreOutcome {
+    pub order: u64,
+    pub is_restored: bool,
+    /// How to undo the restore, or why it failed.
+    pub message: String,
+}
+
+/// An order to make a point of the present, and to then return the volumes that have a source to
+/// another one. Raft holds it under [`PointOrder::key`] until it ends.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PointOrder {
+    /// Random.
+    pub id: u64,
+    /// Of the point of the present.
+    pub label: PointLabel,
+    /// The order fails if one of these epochs ends.
+    pub volumes: BTreeMap<String, Epoch>,
+    pub sources: BTreeMap<String, PointSource>,
+    /// Until the order ends, no new task of these stacks starts.
+    pub stacks: BTreeSet<String>,
+    pub stage: OrderStage,
+    /// The leader rolls the stack of `label` back once all files are exchanged, and not before.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_rollback_due: bool,
+    /// Once all files are exchanged: how to undo that, by the volume's name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub exchanged: BTreeMap<String, String>,
+    /// Why the volumes may not match the stack's revision. The tasks stay stopped until the owner
+    /// deploys or rolls back again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failure: Option<String>,
+    /// The files that a restore replaces become a local volume, which outlasts their point.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_files: bool,
+}
+
+impl PointOrder {
+    pub fn key(&self) -> String {
+        format!("{:016x}", self.id)
+    }
+
+    pub fn is_restore(&self) -> bool {
+        !self.sources.is_empty()
+    }
+
+    /// Returns true if the volumes' tasks, and those of `stacks`, must not run.
+    pub fn stops_tasks(&self) -> bool {
+        self.is_restore() && self.stage != OrderStage::Fetching
+    }
+
+    /// Says what the order waits for.
+    pub fn describe(&self) -> String {
+        let names = self
+            .volumes
+            .keys()
+            .map(String::as_str)
+            .collect::<Vec<_>>()
+            .join(", ");
+        match self.stage {
+            _ if !self.is_restore() => format!("{MAKING_POINT} of {names}"),
+            OrderStage::Fetching => format!("fetching the restore point of {names}"),
+            OrderStage::Stopping => format!("stopping the containers to restore {names}"),
+            OrderStage::Applying => format!("saving the present state, and restoring {names}"),
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PointSource {
+    pub point: String,
+    pub holder: NodeId,
+}
+
+/// An order without a restore has only the last stage.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OrderStage {
+    /// The primary's node unpacks the point beside the volume, while the tasks run.
+    Fetching,
+    /// The leader stops the tasks.
+    Stopping,
+    /// The primary's node has the point of the present made, and then exchanges the files.
+    #[default]
+    Applying,
+}
+
+/// A client's request to return volumes to points.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RestoreRequest {
+    /// By the volume's name.
+    pub sources: BTreeMap<String, PointSource>,
+    /// A stack that returns to a revision while its tasks are stopped for the restore.
+    pub rollback: Option<ReleaseStep>,
+    /// As in [`PointOrder`].
+    pub keeps_files: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keep_takes_days_durations_and_zero() {
+        for (text, millis) in [("7d", KEEP_MS_DEFAULT), ("0", 0), ("1h30m0s", 5_400_000)] {
+            assert_eq!(parse_keep(text), Ok(millis));
+            assert_eq!(keep_text(millis), text);
+        }
+        for text in [
+            "",
+            "7",
+            "d",
+            "-1d",
+            "-1h",
+            "366d",
+            "1.5d",
+            "99999999999999999d",
+        ] {
+            assert!(parse_keep(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_rollback_takes_the_point_at_which_its_revision_last_ran() {
+        let steps = [(1, 2), (2, 1), (1, 1), (1, 3), (3, 3), (3, 3)];
+        let points: Vec<_> = steps
+            .iter()
+            .zip(0..)
+            .map(|((from, to), bytes)| {
+                let release = Some(ReleaseStep {
+                    stack: "shop".into(),
+                    from: *from,
+                    to: *to,
+                });
+                RestorePoint {
+                    label: PointLabel {
+                        release,
+                        ..PointLabel::default()
+                    },
+                    bytes,
+                    ..RestorePoint::default()
+                }
+            })
+            .collect();
+        for (target, is_by_hand, expected) in [
+            (1, false, Some(3)),
+            (2, false, Some(1)),
+            (3, false, None),
+            (3, true, Some(4)),
+            (1, true, None),
+        ] {
+            let found = point_of_revision(&points, "shop", target, is_by_hand);
+            assert_eq!(found.map(|point| point.bytes), expected, "{target}");
+        }
+        assert_eq!(point_of_revision(&points, "blog", 1, false), None);
+    }
+
+    #[test]
+    fn a_name_has_the_time_and_a_random_part() {
+        let label = PointLabel::new(WallTime(86_401_500_000_000), 0x12345, "hourly");
+        assert_eq!(label.name, "19700102-000001-2345");
+    }
+}

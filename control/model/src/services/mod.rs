@@ -1,0 +1,32 @@
+//! What a user asks for: services, the labels that extend them, their files, and stacks.
+
+mod autoscale;
+mod compose;
+pub mod constraint;
+mod depend;
+mod deployment;
+mod device;
+mod fence;
+mod file;
+mod hooks;
+mod lasting;
+mod release_number;
+pub mod revision_diff;
+mod service;
+pub mod stack;
+mod stopped;
+pub mod updates;
+
+pub use autoscale::*;
+pub use compose::*;
+pub use depend::*;
+pub use deployment::*;
+pub use device::*;
+pub use fence::*;
+pub use file::*;
+pub use hooks::*;
+pub use lasting::TAKES_OVER_LABEL;
+pub use lasting::{JOB_RUN_LABEL, LASTING_CONTAINERS_MAX, RESTART_UNIT};
+pub use service::*;
+pub use stopped::RESTORING_LABEL;
+pub use stopped::STOPPED_LABEL;

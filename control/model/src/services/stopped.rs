@@ -1,0 +1,100 @@
+//! A *stopped* service: one that has no replicas until it is started, and remembers how many it had.
+//!
+//! Invariant: a stopped service has 0 replicas, so every version keeps it stopped.
+
+use crate::ServiceSpec;
+
+/// Holds the replicas that the service gets when it is started.
+pub const STOPPED_LABEL: &str = "skep.stopped";
+/// Marks a service that a restore has stopped, and that the same or the next restore starts again.
+pub const RESTORING_LABEL: &str = "skep.stopped-by-restore";
+/// Does the same for a global service, which has no replicas. No node meets it.
+const RESTORING_CONSTRAINT: &str = "node.id==stopped-by-restore";
+
+impl ServiceSpec {
+    /// Returns the replicas of a stopped service before its stop, and `None` for any other.
+    pub fn stopped_replicas(&self) -> Option<u64> {
+        let replicas = self.labels.get(STOPPED_LABEL)?.parse().ok();
+        replicas.filter(|_| self.mode.replicated.is_some() && self.mode.replicas() == 0)
+    }
+
+    /// Returns false for a service that its owner has stopped, whose ports others may then publish, as
+    /// under Docker. A restore must be able to start its services again, so those keep theirs.
+    pub fn holds_its_ports(&self) -> bool {
+        self.stopped_replicas().is_none() || self.is_stopped_for_restore()
+    }
+
+    /// Stops a replicated service that has replicas.
+    pub fn stop(&mut self) {
+        let replicas = self.mode.replicas();
+        if self.mode.replicated.is_some() && replicas > 0 {
+            self.labels
+                .insert(STOPPED_LABEL.to_owned(), replicas.to_string());
+            self.set_replicas(0);
+        }
+    }
+
+    /// Undoes [`Self::stop`].
+    pub fn start(&mut self) {
+        if let Some(replicas) = self.stopped_replicas() {
+            self.set_replicas(replicas);
+        }
+        self.labels.remove(STOPPED_LABEL);
+    }
+
+    /// Stops a service, and records in it that a restore has done so. A job stays as it is, because an
+    /// update would run it again, and so does a service that its owner has stopped.
+    pub fn stop_for_restore(&mut self) {
+        if self.mode.global.is_some() && !self.is_stopped_for_restore() {
+            let placement = self.task_template.placement.get_or_insert_default();
+            placement.constraints.push(RESTORING_CONSTRAINT.to_owned());
+        } else if self.mode.replicated.is_some() && self.mode.replicas() > 0 {
+            self.stop();
+            self.labels
+                .insert(RESTORING_LABEL.to_owned(), "true".to_owned());
+        }
+    }
+
+    pub fn is_stopped_for_restore(&self) -> bool {
+        let placement = self.task_template.placement.iter();
+        let mut constraints = placement.flat_map(|placement| &placement.constraints);
+        constraints.any(|constraint| constraint == RESTORING_CONSTRAINT)
+            || self.stopped_replicas().is_some() && self.labels.contains_key(RESTORING_LABEL)
+    }
+
+    /// Undoes [`Self::stop_for_restore`].
+    pub fn start_after_restore(&mut self) {
+        if self.labels.remove(RESTORING_LABEL).is_some() {
+            self.start();
+        }
+        if let Some(placement) = &mut self.task_template.placement {
+            placement
+                .constraints
+                .retain(|constraint| constraint != RESTORING_CONSTRAINT);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{AUTOSCALE_PREFIX, ReplicatedService};
+
+    #[test]
+    fn a_second_stop_keeps_the_replicas_and_autoscaling_rests() {
+        let mut spec = ServiceSpec::default();
+        spec.mode.replicated = Some(ReplicatedService { replicas: Some(3) });
+        for (key, value) in [("max", "5"), ("cpu", "50")] {
+            spec.labels
+                .insert(format!("{AUTOSCALE_PREFIX}{key}"), value.into());
+        }
+        let running = spec.clone();
+        assert!(running.autoscale().is_some());
+        spec.stop();
+        spec.stop();
+        assert_eq!(spec.stopped_replicas(), Some(3));
+        assert!(!spec.keep_scale(Some(&running)));
+        spec.start();
+        assert_eq!(spec, running);
+    }
+}
