@@ -6,6 +6,8 @@
 //! source other than a generator seeded at construction, and nothing iterates over a hash map. The
 //! crate's `clippy.toml` bans those APIs, and `tests/tidy` checks the imports.
 //!
+//! The types are in `skep-model`, and their bytes in [`codec`].
+//!
 //! Start with [`engine`], which dispatches every input: API requests to [`request`], Raft messages
 //! to [`consensus`], and node liveness and records to [`gossip`]. The leader schedules tasks in
 //! [`plan`], and each node runs its own in [`worker`].

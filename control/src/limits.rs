@@ -4,11 +4,9 @@
 //! planner and the worker apply them again, because a log that an older version
 //! wrote may exceed them. `docs/reference/limits.md` lists them for users.
 
-use postcard::ser_flavors::Flavor;
-use serde::Serialize;
+pub(crate) use crate::codec::estimated_size;
 use skep_model::labels::MEMORY_LABEL;
 use skep_model::{Node, NodeDescription, NodeRole};
-use std::convert::Infallible;
 
 /// Memory used by the smallest task, in bytes: its shim, namespaces and process.
 const TASK_BYTES: u64 = 1536 << 10;
@@ -97,37 +95,6 @@ fn memory_bytes(node: &NodeDescription) -> u64 {
     let label = label.and_then(|text| skep_units::ram_in_bytes(text).ok());
     let bytes = u64::try_from(label.unwrap_or(node.resources.memory_bytes));
     bytes.ok().filter(|bytes| *bytes > 0).unwrap_or(u64::MAX)
-}
-
-/// Estimates the memory that a value takes, in bytes: its encoded size, and a word
-/// for each field, as an empty string is encoded in one byte.
-pub(crate) fn estimated_size(value: &impl Serialize) -> u64 {
-    postcard::serialize_with_flavor(value, SizeEstimator { bytes: 0 }).unwrap_or(u64::MAX)
-}
-
-struct SizeEstimator {
-    bytes: u64,
-}
-
-impl Flavor for SizeEstimator {
-    type Output = u64;
-    type PushError = Infallible;
-    type FinalizeError = Infallible;
-
-    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
-        self.bytes += 8 + bytes.len() as u64;
-        Ok(())
-    }
-
-    fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
-        // A varint arrives byte by byte, and only its last byte lacks the high bit.
-        self.bytes += if byte < 0x80 { 8 + 1 } else { 1 };
-        Ok(())
-    }
-
-    fn finalize(self) -> Result<u64, Infallible> {
-        Ok(self.bytes)
-    }
 }
 
 #[cfg(test)]

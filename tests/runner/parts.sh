@@ -173,7 +173,7 @@ part_sites() {
 part_races() {
     local rounds=${SKEP_ROUNDS:-${filter:+10}} round core racing
     # The crates in control/ have no threads and close no files, so their tests cannot race.
-    racing="($units - deps(=skep-control) | $with_nodes) & $(of_kind) & not $(set_of musl static)"
+    racing="($units - deps(=skep-control) - deps(=skep-compose) - deps(=skep-site-control) | $with_nodes) & $(of_kind) & not $(set_of musl static)"
     ready races node_needs choose_all_programs "compile --examples" \
         "use_binary $CARGO_TARGET_DIR/debug/examples/skep-dynamic" || return 0
     for core in $(seq "$(nproc)"); do job_niceness=0 start_job "load-$core" keep_core_busy; done

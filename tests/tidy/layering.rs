@@ -178,10 +178,15 @@ fn control_uses_no_clock_file_socket_thread_or_os_randomness() {
         ("eprintln", "use log, which the agent writes"),
     ];
     let mut violations = Vec::new();
-    for file in source::rust_files(&["control/src/"]) {
+    let files = source::rust_files(&["control/"]);
+    // One is a build tool, and the other words the errors of I/O for other crates.
+    let decides = |file: &&Source| {
+        !file.path.starts_with("control/prost-build/") && !file.path.starts_with("control/units/")
+    };
+    for file in files.iter().filter(decides) {
         let code = file.product_code();
         for (name, reason) in BANNED {
-            let found = occurrences(&file, &code, name);
+            let found = occurrences(file, &code, name);
             violations.extend(
                 found
                     .into_iter()
@@ -190,6 +195,68 @@ fn control_uses_no_clock_file_socket_thread_or_os_randomness() {
         }
     }
     report("control performs no I/O", &violations);
+}
+
+/// The bytes are a promise to 0.5.0, so they change in one place or not at all.
+#[test]
+fn only_the_codec_of_control_knows_postcard() {
+    let mut violations = Vec::new();
+    for file in source::rust_files(&["control/"]) {
+        if !file.path.starts_with("control/src/codec/") {
+            violations.extend(occurrences(&file, &file.product_code(), "postcard"));
+        }
+    }
+    report("use the functions of control/src/codec", &violations);
+}
+
+/// Returns the crates of this repository that the one in `dir` needs, directly or not, without those
+/// that only its tests need.
+fn needed_crates(dir: &str) -> BTreeSet<String> {
+    let read = |dir: &str| std::fs::read_to_string(source::root().join(dir).join("Cargo.toml"));
+    let workspace = read(".").expect("the workspace has a manifest");
+    let dir_of = |name: &str| {
+        let (_, rest) = workspace.split_once(&format!("\n{name} = {{ path = \""))?;
+        Some(rest.split('"').next()?.to_owned())
+    };
+    let mut needed = BTreeSet::new();
+    let mut pending = vec![dir.to_owned()];
+    while let Some(next) = pending.pop() {
+        let manifest = read(&next).expect("each crate has a manifest");
+        let sections = manifest.split("\n[");
+        let product = sections.filter(|section| !section.starts_with("dev-dependencies"));
+        let names = product
+            .flat_map(str::lines)
+            .filter_map(|line| line.split([' ', '.']).next());
+        pending.extend(
+            names
+                .filter_map(dir_of)
+                .filter(|dir| needed.insert(dir.clone())),
+        );
+    }
+    needed
+}
+
+#[test]
+fn an_edit_of_the_engine_does_not_recompile_the_shim() {
+    let needed = needed_crates("agent/node/shim");
+    assert!(needed.contains("control/model"), "{needed:?}");
+    assert!(!needed.contains("control"), "{needed:?}");
+}
+
+#[test]
+fn images_uses_no_network() {
+    let needed = needed_crates("images");
+    assert_eq!(
+        needed,
+        ["control/units", "images/tree"].map(String::from).into()
+    );
+    let mut violations = Vec::new();
+    for file in source::rust_files(&["images/"]) {
+        for name in ["TcpStream", "UdpSocket", "hyper", "rustls"] {
+            violations.extend(occurrences(&file, &file.product_code(), name));
+        }
+    }
+    report("the network belongs to agent/shared/registry", &violations);
 }
 
 /// Generic names such as `Helper` hide what a type or file is for.

@@ -8,141 +8,89 @@ pub(crate) type Row = (&'static str, &'static [&'static str], &'static str);
 
 /// Leaf modules come first. Only `engine` connects the subsystems.
 pub(crate) const CONTROL: &[Row] = &[
-    ("model", &[], "it defines the shared types"),
-    ("error", &[], "it defines the API error type"),
-    ("format", &[], "it only parses and prints text"),
-    ("keyfile", &[], "it only checks and prints text"),
-    (
-        "uplink",
-        // Only its tests need `random`.
-        &["keyfile", "model", "random"],
-        "it is given all that a board sees of its network",
-    ),
-    ("random", &["model"], "it only generates random values"),
     (
         "wal",
-        &["random"],
+        &["codec"],
         "it stores bytes and does not interpret them",
     ),
+    ("template", &[], "it only expands templates in task specs"),
+    ("limits", &["codec"], "it only computes capacities"),
+    ("stalls", &[], "it only records the stalls of one link"),
+    ("clock_skew", &[], "it only translates between two clocks"),
+    ("wire", &[], "it only defines messages"),
     (
-        "calendar",
-        &["labels", "model", "format"],
-        "it only computes schedules",
+        "codec",
+        &["wire"],
+        "it only turns values into bytes and back",
     ),
-    (
-        "template",
-        &["model", "format"],
-        "it only expands templates in task specs",
-    ),
-    (
-        "limits",
-        &["model", "format"],
-        "it only computes capacities",
-    ),
-    (
-        "labels",
-        &["model", "format", "limits"],
-        "it only describes and checks labels",
-    ),
-    (
-        "stalls",
-        &["model"],
-        "it only records the stalls of one link",
-    ),
-    (
-        "clock_skew",
-        &["model"],
-        "it only translates between two clocks",
-    ),
-    ("wire", &["model"], "it only defines messages"),
-    (
-        "liveness",
-        &["model"],
-        "it only tracks which nodes are reachable",
-    ),
+    ("liveness", &[], "it only tracks which nodes are reachable"),
     (
         "state",
-        &["labels", "model", "error", "limits"],
+        &["codec", "limits"],
         "it applies changes and makes no decisions",
     ),
     (
         "volumes",
-        &["model", "format", "state", "template"],
+        &["state", "template"],
         "it only describes which nodes hold which volumes",
     ),
-    (
-        "ipam",
-        &["model", "error", "state"],
-        "it only allocates addresses",
-    ),
-    (
-        "compose",
-        &[
-            "labels", "model", "ipam", "format", "template", "volumes", "calendar",
-        ],
-        "it converts stack files without a cluster",
-    ),
+    ("ipam", &["state"], "it only allocates addresses"),
     (
         "consensus",
-        &["model", "wal", "state", "random", "stalls"],
+        &["codec", "wal", "state", "stalls"],
         "it orders changes and does not interpret them",
     ),
     (
         "gossip",
-        &["model", "wire", "random", "stalls"],
+        &["codec", "wire", "stalls"],
         "it must work without managers or the cluster state",
     ),
     (
         "catalog",
-        &["labels", "model", "format", "template", "state", "gossip"],
+        &["codec", "template", "state", "gossip"],
         "it only reads the cluster state and gossip, and renders them",
     ),
     (
         "floating",
-        &["labels", "model", "state", "wire", "gossip", "stalls"],
+        &["codec", "state", "wire", "gossip", "stalls"],
         "it elects from gossip alone, and only reads the cluster state",
     ),
     (
         "outages",
-        &["model", "gossip", "stalls"],
+        &["gossip", "stalls"],
         "it decides from gossip alone",
     ),
     (
         "discovery",
-        &["model", "wire"],
+        &["wire"],
         "it builds names and backends from observed state",
     ),
     (
         "access",
-        &["model", "wal", "discovery", "state", "wire"],
+        &["discovery", "state", "wire"],
         "it only filters a worker's claims",
     ),
     (
         "request",
         &[
-            "floating", "labels", "catalog", "model", "error", "random", "calendar", "template",
-            "wire", "liveness", "state", "ipam", "format", "limits", "volumes", "keyfile",
+            "codec", "floating", "catalog", "template", "wire", "liveness", "state", "ipam",
+            "limits", "volumes",
         ],
         "it validates requests against the cluster state",
     ),
     (
         "plan",
-        &[
-            "error", "volumes", "labels", "catalog", "model", "random", "calendar", "state",
-            "ipam", "format", "limits",
-        ],
+        &["volumes", "catalog", "state", "ipam", "limits"],
         "it is a function from desired and observed state to changes",
     ),
     (
         "dispatcher",
-        &[
-            "labels", "catalog", "model", "wire", "state", "access", "limits",
-        ],
+        &["catalog", "wire", "state", "access", "limits"],
         "it only derives assignments from the cluster state",
     ),
     (
         "worker",
-        &["catalog", "model", "random", "format", "wire", "limits"],
+        &["catalog", "wire", "limits"],
         "it must work without managers or the cluster state",
     ),
     (
@@ -152,8 +100,6 @@ pub(crate) const CONTROL: &[Row] = &[
             "volumes",
             "catalog",
             "request",
-            "model",
-            "error",
             "wire",
             "liveness",
             "state",
@@ -164,57 +110,41 @@ pub(crate) const CONTROL: &[Row] = &[
     ),
     (
         "distribution",
-        &["model", "random", "wire", "view"],
+        &["wire", "view"],
         "it schedules and authorizes transfers, and only reads the cluster state",
     ),
     (
         "membership",
-        &["model", "wire", "view"],
+        &["wire", "view"],
         "it runs beside the engine, and only reads the cluster state",
-    ),
-    (
-        "sites",
-        &["model", "format", "calendar"],
-        "it runs beside the engine or without one, and is given all that it knows",
     ),
     (
         "stack",
         &[
-            "model", "error", "calendar", "template", "liveness", "state", "request", "plan",
-            "view", "ipam", "random", "compose", "volumes", "format", "labels",
+            "template", "liveness", "state", "request", "plan", "view", "ipam", "volumes",
         ],
         "it combines requests, and judges their outcome",
     ),
     (
         "upgrade",
-        &["model", "random", "view", "stack"],
+        &["view", "stack"],
         "it decides whose turn it is, and only reads the cluster state",
     ),
-    (
-        "nightly",
-        &["model", "calendar", "view"],
-        "it only says when a backup is due",
-    ),
+    ("nightly", &["view"], "it only says when a backup is due"),
     (
         "updates",
-        &[
-            "model", "format", "labels", "calendar", "state", "view", "stack", "nightly",
-        ],
+        &["state", "view", "stack", "nightly"],
         "it only chooses the leader's next step, and reads the cluster state",
     ),
     (
         "health",
         &[
-            "model",
-            "format",
             "state",
             "updates",
             "nightly",
-            "calendar",
             "view",
             "stack",
             "distribution",
-            "labels",
             "volumes",
             "upgrade",
             "catalog",
@@ -224,6 +154,7 @@ pub(crate) const CONTROL: &[Row] = &[
     (
         "engine",
         &[
+            "codec",
             "floating",
             "stack",
             "catalog",
@@ -231,9 +162,6 @@ pub(crate) const CONTROL: &[Row] = &[
             "limits",
             "outages",
             "clock_skew",
-            "model",
-            "error",
-            "random",
             "wal",
             "wire",
             "liveness",

@@ -6,17 +6,17 @@ use crate::source;
 
 const RUST_DIRS: &[&str] = &["agent/", "control/", "images/", "tests/"];
 
-/// The files whose tuple structs were released with public fields, and therefore keep their form.
-const RELEASED_TUPLE_STRUCTS: &[&str] = &[
-    "control/src/compose/mounts.rs",
-    "control/src/compose/ports.rs",
-    "control/src/compose/references.rs",
-    "control/src/compose/value.rs",
-    "control/src/engine/mod.rs",
-    "control/src/model/services/file.rs",
-    "control/src/model/tasks/container.rs",
-    "control/src/model/values/id.rs",
-    "control/src/model/values/time.rs",
+/// The files of wrappers around one value, which exist to give that value a type or a syntax.
+const NEWTYPE_FILES: &[&str] = &[
+    "control/compose/src/mounts.rs",
+    "control/compose/src/ports.rs",
+    "control/compose/src/references.rs",
+    "control/compose/src/value.rs",
+    "control/model/src/services/file.rs",
+    "control/model/src/tasks/container.rs",
+    "control/model/src/values/id.rs",
+    "control/model/src/values/time.rs",
+    "control/src/engine/io.rs",
 ];
 
 #[test]
@@ -40,9 +40,9 @@ fn structs_have_named_fields() {
     let mut violations = Vec::new();
     for file in source::rust_files(RUST_DIRS) {
         let code = file.code();
-        let has_released = RELEASED_TUPLE_STRUCTS.contains(&file.path.as_str());
+        let has_newtypes = NEWTYPE_FILES.contains(&file.path.as_str());
         for (at, fields) in tuple_structs(&code) {
-            if !(has_released && fields.starts_with("(pub ")) {
+            if !(has_newtypes && fields.starts_with("(pub ")) {
                 let line = source::line_of(&code, at);
                 violations.push(format!("{}:{line}: name the fields", file.path));
             }

@@ -126,7 +126,9 @@ fn the_map_lists_every_directory() {
         "agent/shared",
         "agent/node",
         "agent/src",
+        "control",
         "control/src",
+        "images",
         "images/src",
         "tests",
     ] {

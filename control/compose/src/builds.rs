@@ -1,6 +1,6 @@
 //! Reads what `docker build` needs from a service's `build`.
 //!
-//! The released [`Build`] lacks most of those keys, and keeps its paths as they were written. They
+//! [`Build`] has only the keys of a stack file, and keeps its paths as they were written. The others
 //! travel through the merge of the files as extension fields, which are then taken out again.
 
 use super::docker_keys::{insert_if_absent, kept_key};

@@ -1,6 +1,6 @@
 //! Reads the keys of a service that only `skep compose` applies: `pull_policy` and `develop`.
 //!
-//! The released [`Service`](super::Service) lacks them. They travel through the merge of the files
+//! A stack file's [`Service`](super::Service) lacks them. They travel through the merge of the files
 //! as extension fields, which are then taken out again, so that no bundle has them.
 
 use super::docker_keys::kept_key;

@@ -35,7 +35,7 @@ const FORBIDDEN: &[(&str, &str)] = &[(
     "define the volume under the top-level volumes, and its driver there",
 )];
 
-/// Keys that take effect, but for which the released [`super::Service`] has no field.
+/// Keys that take effect, but for which a stack file's [`super::Service`] has no field.
 const KEPT: &[&str] = &["device_cgroup_rules", "memswap_limit", "volumes_from"];
 
 /// Returns the extension field that holds one of the [`KEPT`] keys.

@@ -117,7 +117,7 @@ pub(super) fn translate(
     }
 }
 
-/// Copies each dependency's `restart` into an extension field, because the released [`Dependency`]
+/// Copies each dependency's `restart` into an extension field, because a stack file's [`Dependency`]
 /// has no place for it.
 fn keep_restarts(service: &mut Vec<Entry>) {
     let stated = service.iter().filter(|entry| entry.key == "depends_on");

@@ -1,7 +1,7 @@
 //! Reads a service's `post_start` and `pre_stop`.
 //!
-//! The released [`Service`] lacks them, so they travel as extension fields. They are printed under
-//! their own keys, of which a version that does not run them warns.
+//! A stack file's [`Service`] lacks them, so they travel as extension fields. They are printed under
+//! their own keys.
 
 use super::docker_keys::kept_key;
 use super::error::ComposeError;

@@ -1,6 +1,6 @@
 //! Parses stack files, in the format of `docker stack` and of the Compose Specification.
 //!
-//! This module parses YAML, substitutes variables, merges files and expands short syntax to
+//! This crate parses YAML, substitutes variables, merges files and expands short syntax to
 //! long syntax. It does no I/O: the caller passes in the files' text, and then the contents
 //! of the files that services name ([`Draft::named_files`]).
 //!

@@ -56,7 +56,7 @@ record! {
     pub struct Cluster {}
 }
 
-/// Stands for `bind.create_host_path`, for which the released [`Bind`] has no field.
+/// Stands for `bind.create_host_path`, also in the stack of a bundle.
 const CREATE_KEY: &str = "x-skep-create_host_path";
 
 impl Mount {

@@ -7,6 +7,8 @@
 //! - Add fields only at the end of a struct. In the log, a new field needs a new format version and
 //!   an encoding that older versions cannot misread: see [`ContainerSpec`]'s privileges.
 //!
+//! Like all crates in `control`, this one does no I/O and reads no clock.
+//!
 //! Durations are in nanoseconds and sizes in bytes, as in the API.
 
 pub mod calendar;

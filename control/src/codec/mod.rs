@@ -19,12 +19,14 @@ mod entry;
 pub(crate) mod gossip_parts;
 mod marker;
 mod message;
+mod size;
 mod snapshot;
 
 pub(crate) use entry::Entry;
 pub use marker::FIRST_VERSION;
 pub(crate) use marker::split_marker;
 pub use message::{DecodeError, PADDING_KIND};
+pub(crate) use size::estimated_size;
 pub(crate) use snapshot::{Cursors, Snapshot};
 
 use serde::{Deserialize, Serialize};

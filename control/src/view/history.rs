@@ -46,7 +46,7 @@ impl HistoryEvent {
 pub(crate) struct Commit<'a> {
     pub(crate) before: &'a State,
     pub(crate) time: WallTime,
-    /// Empty for the leader's own changes, and for all those of a released leader.
+    /// Empty for the leader's own changes.
     pub(crate) caller: &'a str,
     /// This node proposed it.
     pub(crate) is_own: bool,

@@ -356,7 +356,7 @@ pub struct DirectoryEntry {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// The lower 32 bits count the node's reports since its start. The upper 32 bits are random for
-    /// each start, and 0 in older agents.
+    /// each start.
     pub number: u64,
     /// If true, the report replaces all earlier ones. Otherwise `seen` holds only the changes.
     pub is_whole: bool,

@@ -1,7 +1,8 @@
-//! Keeps a board on its network. The agent observes and acts, and this module decides.
+//! Keeps a board on its network. The agent observes and acts, and this crate decides.
 //!
 //! | module | decides |
 //! |---|---|
+//! | [`keyfile`] | whether a NetworkManager profile is valid, and what a board stores of it |
 //! | `reach` | whether all that worked before a change still works |
 //! | `survey` | on which adapter a profile belongs |
 //! | `fallback` | when a board leaves a profile, and when it returns |
