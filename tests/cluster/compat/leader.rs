@@ -114,7 +114,7 @@ impl Leader {
         let ticket = Ticket(self.serial);
         let effects = self
             .engine
-            .handle(self.now, WALL, Input::request(ticket, operation.into()));
+            .handle(self.now, WALL, Input::request(ticket, operation));
         self.apply(effects);
     }
 

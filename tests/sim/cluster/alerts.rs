@@ -105,7 +105,7 @@ impl Site {
         let mut spec = random_spec(name, 1, image, &mut self.cluster.rng);
         let placement = spec.task_template.placement.get_or_insert_default();
         placement.constraints.push(format!("node.id=={}", id(n)));
-        self.submit(self.leader(), Request::ServiceCreate(Box::new(spec)).into());
+        self.submit(self.leader(), Request::ServiceCreate(Box::new(spec)));
         self.cluster.run(100);
     }
 
@@ -206,7 +206,7 @@ fn the_queue_outlives_its_leader_and_a_new_leader_repeats_nothing() {
             site.has_uplink = true;
             assert_eq!(site.run(40_000), ["firing NodeDown", "resolved NodeDown"]);
             let spec = random_spec("broken", 1, "bad", &mut site.cluster.rng);
-            site.submit(site.leader(), Request::ServiceCreate(Box::new(spec)).into());
+            site.submit(site.leader(), Request::ServiceCreate(Box::new(spec)));
             assert_eq!(site.run(120_000), ["firing ReplicasMissing"]);
             assert_eq!(site.reboot_leader(), NOTHING);
         },
@@ -242,7 +242,7 @@ fn a_crash_loop_that_gives_up_is_one_alert_and_is_not_resolved() {
     let policy = spec.task_template.restart_policy.get_or_insert_default();
     policy.max_attempts = Some(8);
     policy.delay = Some(0);
-    site.submit(site.leader(), Request::ServiceCreate(Box::new(spec)).into());
+    site.submit(site.leader(), Request::ServiceCreate(Box::new(spec)));
     assert_eq!(site.run(300_000), ["firing CrashLoop"]);
 }
 
@@ -256,7 +256,7 @@ fn a_task_is_missing_only_after_its_start_period() {
         .healthcheck
         .get_or_insert_default();
     check.start_period = 300 * 1_000_000_000;
-    site.submit(site.leader(), Request::ServiceCreate(Box::new(spec)).into());
+    site.submit(site.leader(), Request::ServiceCreate(Box::new(spec)));
     assert_eq!(site.run(300_000), [""; 0]);
     assert_eq!(site.run(150_000), ["firing ReplicasMissing"]);
 }
@@ -279,7 +279,7 @@ fn an_address_that_no_node_can_hold_is_an_alert_if_its_service_runs() {
             target_port: 80,
             ..Default::default()
         });
-        site.submit(site.leader(), Request::ServiceCreate(Box::new(spec)).into());
+        site.submit(site.leader(), Request::ServiceCreate(Box::new(spec)));
         assert_eq!(site.run(150_000), expected);
     }
 }
@@ -294,7 +294,7 @@ fn a_full_queue_counts_the_rest_and_still_takes_a_dead_board() {
             .get_or_insert_default()
             .constraints
             .push("node.id==none".into());
-        site.submit(site.leader(), Request::ServiceCreate(Box::new(spec)).into());
+        site.submit(site.leader(), Request::ServiceCreate(Box::new(spec)));
         site.cluster.run(100);
     }
     let alerts = site.run(60_000).concat().matches("ReplicasMissing").count();

@@ -98,8 +98,8 @@ fn detects_two_leaders_in_one_term() {
             term: 7,
             set: AssignmentSet::default(),
         }));
-        checks.on_message(1, &message.clone().into());
-        checks.on_message(2, &message.clone().into());
+        checks.on_message(1, &message.clone());
+        checks.on_message(2, &message.clone());
     });
 }
 

@@ -255,7 +255,7 @@ impl Cluster {
 
     /// Feeds `input` to a node's engine and starts the resulting effects.
     fn input(&mut self, n: usize, input: Input) {
-        let Some(effects) = self.nodes[n].step(self.now, input.into()) else {
+        let Some(effects) = self.nodes[n].step(self.now, input) else {
             return;
         };
         self.check_after_step(n);

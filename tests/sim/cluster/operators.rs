@@ -426,7 +426,7 @@ impl Cluster {
     /// Sends a request to node `n` without waiting for the response. Returns its ticket.
     pub(crate) fn submit(&mut self, n: usize, request: Request, subject: Subject) -> u64 {
         let ticket = Ticket(self.operators.register(n, subject));
-        self.input(n, Input::request(ticket, request.into()));
+        self.input(n, Input::request(ticket, request));
         ticket.0
     }
 

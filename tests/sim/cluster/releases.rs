@@ -25,8 +25,10 @@ const POLL_MS: u64 = 500;
 /// Makes a release with some of three services. A port moves among them.
 fn random_release(rng: &mut Rng, number: u64) -> StackDeploy {
     let labels = Labels::from([(STACK_LABEL.into(), STACK.into())]);
-    let mut release = StackDeploy::default();
-    release.stack = STACK.into();
+    let mut release = StackDeploy {
+        stack: STACK.into(),
+        ..StackDeploy::default()
+    };
     release.options.prune = true;
     release.options.rotate = true;
     let network = format!("net{}", rng.below(3));

@@ -21,8 +21,10 @@ const WORKER: usize = 3;
 
 /// Returns a project whose containers have their service's name and `number` as their argument.
 fn release(number: u64, step_image: &str, worker_image: &str) -> StackDeploy {
-    let mut release = StackDeploy::default();
-    release.stack = "shop".into();
+    let mut release = StackDeploy {
+        stack: "shop".into(),
+        ..StackDeploy::default()
+    };
     release.options.rollback_on_failure = true;
     release.options.keeps_steps = true;
     for (name, image, awaited, restart) in [

@@ -40,10 +40,12 @@ fn project(digest: &str) -> StackDeploy {
         target: "/data".into(),
         ..Mount::default()
     }];
-    let mut deploy = StackDeploy::default();
-    deploy.stack = PROJECT.into();
-    deploy.services = vec![spec];
-    deploy
+
+    StackDeploy {
+        stack: PROJECT.into(),
+        services: vec![spec],
+        ..StackDeploy::default()
+    }
 }
 
 /// Stands in for the leader's agent, the registry and the backups.

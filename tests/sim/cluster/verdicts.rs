@@ -34,9 +34,11 @@ fn release(rng: &mut Rng, image: &str, number: u64) -> StackDeploy {
     });
     spec.task_template.container_spec.image = image.into();
     spec.task_template.container_spec.args = vec![number.to_string()];
-    let mut release = StackDeploy::default();
-    release.stack = "shop".into();
-    release.services = vec![spec];
+    let mut release = StackDeploy {
+        stack: "shop".into(),
+        services: vec![spec],
+        ..StackDeploy::default()
+    };
     release.options.rollback_on_failure = true;
     release
 }

@@ -53,9 +53,11 @@ impl Stack {
         let known = self.releases.iter().find(|(_, known)| *known == release);
         let number = known.map_or(self.releases.len() as u64 + 1, |(number, _)| *number);
         if self.releases.insert(number, release.to_owned()).is_none() {
-            let mut revision = StackRevision::default();
-            revision.number = number;
-            revision.is_unproven = true;
+            let revision = StackRevision {
+                number,
+                is_unproven: true,
+                ..StackRevision::default()
+            };
             self.history.revisions.push(revision);
         }
         self.switch_to(now, number, None);
@@ -93,11 +95,13 @@ impl Stack {
             current.is_unproven &= age < PROVEN_MS;
             self.history.last_good = Some(self.history.rollout.revision);
         }
-        let mut progress = ServiceProgress::default();
-        progress.phase = match age {
-            ..DEPLOYED_MS => ServicePhase::Starting,
-            CRASH_MS.. if crashes => ServicePhase::Restarting,
-            _ => ServicePhase::Converged,
+        let progress = ServiceProgress {
+            phase: match age {
+                ..DEPLOYED_MS => ServicePhase::Starting,
+                CRASH_MS.. if crashes => ServicePhase::Restarting,
+                _ => ServicePhase::Converged,
+            },
+            ..ServiceProgress::default()
         };
         [("web".to_owned(), progress)].into()
     }

@@ -206,7 +206,6 @@ async fn restore<B: Peers + Replicas>(mut call: Call<B>) -> Result<Reply> {
         sources: sources.collect(),
         rollback: choice.step,
         keeps_files: body.keeps_files,
-        ..RestoreRequest::default()
     };
     let mut reply = Restoring {
         points: choice.points,

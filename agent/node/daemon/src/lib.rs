@@ -308,7 +308,13 @@ async fn peer_services(
         streams,
         key_clients,
         forwarders: executor.network().forwarders().await,
-        image_sharing: ImageSharing::new(flags, engine.clone(), endpoint.clone(), images.clone()),
+        image_sharing: ImageSharing::new(
+            flags,
+            engine.clone(),
+            endpoint.clone(),
+            images.clone(),
+            executor.registries().clone(),
+        ),
         secret_transfer: SecretTransfer::new(engine.clone(), endpoint.clone()),
         endpoint,
     }

@@ -125,7 +125,7 @@ impl TestNode {
     }
 
     fn input(&mut self, input: Input) {
-        let effects = self.engine.handle(self.now, WallTime(1), input.into());
+        let effects = self.engine.handle(self.now, WallTime(1), input);
         self.apply_effects(effects);
     }
 
@@ -141,7 +141,6 @@ impl TestNode {
             }
             self.steps.extend(effects.steps);
             for (ticket, reply) in effects.answers {
-                let reply = reply;
                 self.responses.push((ticket, reply));
             }
             self.events.extend(effects.events);
@@ -162,7 +161,7 @@ impl TestNode {
             for write in effects.writes {
                 self.apply_write(write);
             }
-            next = stored.map(|input| self.engine.handle(self.now, WallTime(1), input.into()));
+            next = stored.map(|input| self.engine.handle(self.now, WallTime(1), input));
         }
     }
 
@@ -198,7 +197,7 @@ impl TestNode {
     fn request(&mut self, request: Request) -> Result<RequestReply, ApiError> {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
-        self.submit_operation(ticket, request.into());
+        self.submit_operation(ticket, request);
         let (replied_to, response) = self.responses.pop().expect("a response");
         assert_eq!(replied_to, ticket);
         response

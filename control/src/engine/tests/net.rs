@@ -409,7 +409,7 @@ impl SimNetwork {
         let node = self.node(number);
         node.last_ticket += 1;
         let ticket = Ticket(node.last_ticket);
-        node.submit_operation(ticket, request.into());
+        node.submit_operation(ticket, request);
         for _ in 0..1000 {
             let node = self.node(number);
             if let Some(at) = node.responses.iter().position(|(it, _)| *it == ticket) {

@@ -131,12 +131,9 @@ fn a_replica_takes_over_only_as_the_options_allow() {
         };
         assert!(
             !site.ask(remove())
-                && site.ask(
-                    Request::ServiceRemove {
-                        service: "db".into()
-                    }
-                    .into()
-                )
+                && site.ask(Request::ServiceRemove {
+                    service: "db".into()
+                })
                 && site.ask(remove())
         );
         site.until("the removal", |site| site.record().is_none());

@@ -188,7 +188,7 @@ impl Site {
             spec: Box::new(service.spec),
             rollback: false,
         };
-        assert!(self.ask(update.into()));
+        assert!(self.ask(update));
         self.until("the release runs", |site| {
             let mut running = site
                 .cluster
@@ -208,8 +208,10 @@ impl Site {
             };
             ((*name).to_owned(), source)
         });
-        let mut request = RestoreRequest::default();
-        request.sources = sources.collect();
+        let request = RestoreRequest {
+            sources: sources.collect(),
+            ..RestoreRequest::default()
+        };
         self.run(10_000);
         let undone = *self.written.last().unwrap();
         assert!(self.ask(Request::RestorePoints(request)));

@@ -172,9 +172,11 @@ fn decide(run_dir: &Path) -> Result<Decision> {
     if read()?.when != settings.when {
         return Err(Error::unavailable("the agent has restarted"));
     }
-    // An older leader lacks the route, and leads no site.
-    let status = socket.client().site_status().unwrap_or_default();
-    let site = Some(status.name).filter(|name| !name.is_empty());
+    let status = swarm.as_ref().map(|_| socket.client().site_status());
+    let status = status.transpose();
+    let status = status.map_err(|error| Error::unavailable(error.message))?;
+    let site = status.map(|status| status.name);
+    let site = site.filter(|name| !name.is_empty());
     if settings.becomes_site && site.is_none() {
         return Err(Error::unavailable(
             "this node's card has not made it a site yet",

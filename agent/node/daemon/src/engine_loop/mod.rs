@@ -216,7 +216,7 @@ impl EngineLoop {
                 let ports = self.executor.exposed_ports(task);
                 Input::Prepared(observation, ports)
             }
-            _ => Input::Observed(observation).into(),
+            _ => Input::Observed(observation),
         }
     }
 
@@ -240,7 +240,7 @@ impl EngineLoop {
     fn step(&mut self, input: Input) {
         let started = Instant::now();
         let wall = skep_executor::now();
-        let effects = self.engine.handle(monotonic(), wall, input.into());
+        let effects = self.engine.handle(monotonic(), wall, input);
         self.metrics.record_step(started.elapsed());
         self.sync_lease();
         self.sync_priority();

@@ -48,6 +48,7 @@ use skep_executor::FetchEvent;
 use skep_images::{Digest, Store};
 use skep_model::{NodeId, WorkerAccess};
 use skep_provision::flags::Flags;
+use skep_registry::Registries;
 use smol::channel::Sender;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
@@ -64,6 +65,7 @@ struct Shared {
     endpoint: Endpoint,
     no_worker_requests: bool,
     store: Store,
+    registries: Registries,
     started: Instant,
     /// The callers that wait for each running fetch.
     waiters: Mutex<BTreeMap<String, Vec<Sender<FetchEvent>>>>,
@@ -100,6 +102,7 @@ impl ImageSharing {
         engine: EngineHandle,
         endpoint: Endpoint,
         store: Store,
+        registries: Registries,
     ) -> Self {
         Self {
             shared: Arc::new(Shared {
@@ -107,6 +110,7 @@ impl ImageSharing {
                 endpoint,
                 no_worker_requests: flags.no_worker_requests,
                 store,
+                registries,
                 started: Instant::now(),
                 waiters: Mutex::default(),
                 locked_blobs: Mutex::default(),

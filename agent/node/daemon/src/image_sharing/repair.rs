@@ -199,15 +199,14 @@ impl ImageSharing {
             return Ok(());
         };
         let store = self.shared.store.clone();
+        let registries = self.shared.registries.clone();
         unblock(move || {
             let name = format!(
                 "{}@{target}",
                 store.repositories(&target).first().ok_or(error)?
             );
-            if store
-                .pull(&name, Some(&platform), None, &mut |_| Ok(()))?
-                .was_brought
-            {
+            let pulled = registries.pull(&store, &name, Some(&platform), None, &mut |_| Ok(()));
+            if pulled.map_err(|failure| failure.error)?.was_brought {
                 Ok(())
             } else {
                 Ok(store.came_by_itself(&target)?)

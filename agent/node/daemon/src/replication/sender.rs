@@ -20,6 +20,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(64);
 /// After a round whose pause was too short, the disk rests for this many times as long as the round
 /// took. That doubles too, up to `REST_MAX`.
 const REST_FACTOR: u32 = 4;
+/// That rest doubles with each further failure, up to this many times its first length.
+const REST_GROWTH_MAX: u32 = 64;
 const REST_MAX: Duration = Duration::from_secs(3_600);
 /// The pauses between the three attempts at each round of a move.
 const MOVE_RETRIES: ConstantBuilder = ConstantBuilder::new()
@@ -219,7 +221,9 @@ impl Rounds {
                     ended
                 }
                 Some((Fault::PauseTooShort, _)) => {
-                    let rest = (ended - began) * REST_FACTOR * factor;
+                    let first = (ended - began) * REST_FACTOR;
+                    let rest =
+                        backoff::after_failures(report.failures, first, first * REST_GROWTH_MAX);
                     ended + rest.min(REST_MAX).max(interval)
                 }
                 Some(_) => ended + interval,

@@ -117,7 +117,7 @@ fn priority(channel: Channel) -> i32 {
 pub(crate) async fn open_uni(link: &Link, channel: Channel) -> Result<SendStream, FrameError> {
     let opened = link.connection.open_uni().await;
     let mut stream = opened.map_err(|e| FrameError::Closed(e.to_string()))?;
-    codec::write_hello(&mut stream, link.version, channel.one_way().into()).await?;
+    codec::write_hello(&mut stream, link.version, channel.one_way()).await?;
     Ok(stream)
 }
 

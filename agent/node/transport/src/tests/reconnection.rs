@@ -155,7 +155,6 @@ fn ca_rotation_under_traffic_loses_no_message() {
                 while next < 1000 {
                     match events.recv().await {
                         Ok(Event::Engine(TransportEvent::Received { message, .. })) => {
-                            let message = message;
                             assert_eq!(sequence_number(&message), next);
                             next += 1;
                         }
