@@ -9,12 +9,13 @@ use std::process::Command;
 use std::sync::{Arc, Weak};
 
 /// How the kernels for ARM and x86 begin their reports. The bracket ends the time stamp.
-const FAULT_MARKS: [&str; 7] = [
+const FAULT_MARKS: [&str; 8] = [
     "] Internal error: ",
     "] Oops: ",
     "] BUG: ",
     "] kernel BUG at ",
-    "] general protection fault",
+    "] general protection fault, ",
+    "] general protection fault: ",
     "] watchdog: BUG: ",
     "] Kernel panic - not syncing",
 ];

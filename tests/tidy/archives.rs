@@ -23,7 +23,11 @@ fn only_the_tree_crate_depends_on_the_tar_crate() {
             let names_tar = line.split(['.', ' ', '=']).next() == Some("tar")
                 || line.ends_with(".tar]")
                 || line.contains("package = \"tar\"");
-            if names_tar && !section.contains("dev-dependencies") {
+            // Only tests enable the feature `testing`, which alone needs the optional dependency.
+            let is_for_tests = section.contains("dev-dependencies")
+                || line.contains("optional = true")
+                    && file.text.contains("testing = [\"dep:tar\"]");
+            if names_tar && !is_for_tests {
                 users.push(file.path.clone());
             }
         }

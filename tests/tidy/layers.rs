@@ -96,6 +96,7 @@ pub(crate) const CONTROL: &[Row] = &[
     (
         "view",
         &[
+            "access",
             "floating",
             "volumes",
             "catalog",

@@ -40,6 +40,7 @@ const RESERVED: &[Reserved] = &[
             "fleet",
             "glossary",
             "replicated-volumes",
+            "security",
             "testing",
             "three-boards",
             "protect-a-database",

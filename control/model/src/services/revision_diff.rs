@@ -22,15 +22,15 @@ pub fn compare(old: &Revision, new: &Revision) -> Difference {
             PID_LABEL,
             IPC_LABEL,
             NETWORK_MODE_LABEL,
+            STORE_LABEL,
         ];
         let values = labels.map(|label| rev.service_labels.get(label).cloned());
         let keeps_volumes = replication::keeps_volumes(&rev.service_labels);
         // Another spelling of the same value replaces no container.
-        let switches =
-            [COMPOSE_LABEL, STORE_LABEL].map(|label| label_bool(&rev.service_labels, label));
+        let is_compose = label_bool(&rev.service_labels, COMPOSE_LABEL);
         (
             values,
-            switches,
+            is_compose,
             is_privileged(&rev.service_labels),
             keeps_volumes,
         )

@@ -83,7 +83,7 @@ impl<'de> Deserialize<'de> for WallTime {
             return Ok(Self::NEVER);
         }
         let pieces = Pieces::parse(&text).map_err(D::Error::custom)?;
-        let (Some(time), Some(offset)) = (pieces.time(), pieces.to_numeric_offset()) else {
+        let Some((time, offset)) = pieces.time().zip(pieces.to_numeric_offset()) else {
             let message = format!("{text:?} needs a time and a zone, as in 2023-11-14T22:13:20Z");
             return Err(D::Error::custom(message));
         };

@@ -15,6 +15,7 @@ fn page(is_manager: bool) -> String {
     metrics.record_sync();
     let health = json!({
         "Conditions": [{"Kind": "NodeDown", "ObjectName": "a\"b\nc"}],
+        "Kinds": skep_model::health::Kind::ALL.to_vec(),
         "Counts": {
             "Tasks": {"running": 3},
             "Services": {"web": {"Desired": 5, "Running": 3, "LastSuccess": "1970-01-01T00:01:00Z"}},

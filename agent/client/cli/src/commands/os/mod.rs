@@ -8,6 +8,7 @@ use crate::node_rollout::{OS_UPDATE, Options};
 use crate::opts::passphrase;
 use crate::opts::releases::{ACCEPT_LOSS_FLAG, NO_FALLBACK_FLAG, accepted_losses};
 use crate::render::os::last_patch;
+use skep_client::Answer as _;
 use skep_client::Client;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::format::{Listing, Row};
@@ -129,7 +130,8 @@ fn apply(inv: &Invocation) -> CliResult {
         status.state,
         UpgradeState::Complete | UpgradeState::AwaitingReturns
     ) {
-        warn_of_notes(&inv.client.board_systems().unwrap_or_default());
+        // The update has succeeded, also if the boards cannot be asked for their notes.
+        warn_of_notes(&inv.client.board_systems().if_answered().unwrap_or_default());
     }
     Ok(())
 }

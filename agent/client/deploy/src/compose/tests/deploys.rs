@@ -232,7 +232,6 @@ fn a_watch_syncs_every_kind_of_change_and_loses_none_to_a_failure() {
         let upload = shop.swarm().uploads.pop().unwrap();
         for entry in tar::Archive::new(upload.as_slice()).entries().unwrap() {
             let entry = entry.unwrap();
-            assert_eq!(entry.header().uid().unwrap(), 1000);
             let path = entry.path().unwrap().display().to_string();
             done.push(path.trim_end_matches('/').to_owned());
         }

@@ -265,6 +265,8 @@ impl Swarm {
                 format!("record {} fetched", request.json::<Vec<Value>>().len())
             }
             ("PUT", ["containers", id, "archive"]) => {
+                // The node gives the synced files to the container's user.
+                assert_eq!(request.parameter("copyUIDGID").as_deref(), Some("true"));
                 self.uploads.push(request.body.clone());
                 format!("upload to {id}")
             }
