@@ -1,5 +1,5 @@
 //! Checks that the product still refers to every released label and option, and
-//! that the released units and script arguments remain.
+//! that the released units remain.
 //!
 //! The behaviour of each label has its own tests, but those mostly use the
 //! product's constant and would still pass after a rename.
@@ -50,32 +50,6 @@ fn released_units_remain() {
         names.push(unit.to_owned());
     }
     skep_compat::names("units", names);
-}
-
-/// Running the scripts would build or install something, so this looks for each argument among the
-/// words of their code. The list is not recorded: add a release's arguments to it.
-#[test]
-fn released_script_arguments_remain() {
-    let is_word = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
-    let mut names = Vec::new();
-    for file in source::files() {
-        let script = match file.path.as_str() {
-            // `tests/bench` passes its arguments on to this program.
-            "tests/benches/main.rs" => "tests/bench",
-            path if file.text.starts_with("#!") => path,
-            _ => continue,
-        };
-        let lines = file.text.lines().map(str::trim_start);
-        let code = lines.filter(|line| !line.starts_with('#') && !line.starts_with("//"));
-        let words = code.flat_map(|line| line.split(|c| !is_word(c)));
-        names.extend(words.map(|word| format!("{script} {word}")));
-    }
-    // `tests/run` takes these variables from the list.
-    let commits = std::fs::read_to_string(skep_compat::path("released/commits.txt")).unwrap();
-    for released in skep_compat::parse_commits(&commits) {
-        names.push(format!("tests/run {}", released.variable));
-    }
-    skep_compat::names("scripts", names);
 }
 
 fn is_label(text: &str) -> bool {

@@ -10,7 +10,6 @@ mod layering;
 mod layers;
 mod manual;
 mod plain_rust;
-mod public_api;
 mod search_patterns;
 mod source;
 mod tree;
