@@ -66,7 +66,7 @@ fn populate(node: &mut Node) {
     ] {
         let output = skep(node, command);
         assert!(
-            output.code == 0 && !output.err.contains("does nothing"),
+            output.code == 0 && !output.err.contains("has no effect"),
             "{output}"
         );
     }
