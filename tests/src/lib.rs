@@ -90,9 +90,8 @@ pub use noise::{noise_image, noise_tar};
 pub use owner::Owner;
 pub use packages::Packages;
 pub use paths::{
-    count_modified_since, dist, docker, quick_build, released_binary, root, sample, sample_for,
-    size_budget, skep, skep_next, skep_released, skep_released_0_2, skep_released_0_3,
-    skep_released_0_4, skep_released_45b3a276, target, tool,
+    count_modified_since, dist, docker, quick_build, root, sample, sample_for, size_budget, skep,
+    skep_next, skep_released, target, tool,
 };
 pub use program::{CmdOutput, dir_contains, run, run_with_input, run_with_timeout};
 pub use runtime::check_runtime;

@@ -61,38 +61,13 @@ pub fn skep_next() -> PathBuf {
     path.expect("SKEP_NEXT_BIN names no binary: tests/run makes one, or cargo build -p skep --features next")
 }
 
-/// Returns the released binary that a variable of `tests/compat/released/commits.txt` names.
+/// Returns `SKEP_RELEASED_BIN`, the binary of the commit in `tests/compat/released/commits.txt`.
 ///
 /// # Panics
 /// If the variable is not set.
-pub fn released_binary(variable: &str) -> PathBuf {
-    let path = env::var_os(variable).map(PathBuf::from);
-    path.unwrap_or_else(|| panic!("{variable} is not set: run this test with `tests/run upgrade`"))
-}
-
-/// The binary of 0.1.0.
 pub fn skep_released() -> PathBuf {
-    released_binary("SKEP_RELEASED_BIN")
-}
-
-/// The binary of 0.2.0, commit 20588be.
-pub fn skep_released_0_2() -> PathBuf {
-    released_binary("SKEP_RELEASED_0_2_BIN")
-}
-
-/// The binary of commit 45b3a276, which also prints 0.2.0.
-pub fn skep_released_45b3a276() -> PathBuf {
-    released_binary("SKEP_RELEASED_45B3A276_BIN")
-}
-
-/// The binary of 0.3.0, commit cdcd220b.
-pub fn skep_released_0_3() -> PathBuf {
-    released_binary("SKEP_RELEASED_0_3_BIN")
-}
-
-/// The binary of 0.4.0, commit cf8b5976.
-pub fn skep_released_0_4() -> PathBuf {
-    released_binary("SKEP_RELEASED_0_4_BIN")
+    let path = env::var_os("SKEP_RELEASED_BIN").map(PathBuf::from);
+    path.expect("SKEP_RELEASED_BIN names no binary: run this test with tests/run, which builds it")
 }
 
 /// The real docker client, the first in PATH.

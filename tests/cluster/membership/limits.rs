@@ -1,7 +1,7 @@
 //! Checks that no request can crash a manager with 512 MB of memory.
 
 use serde_json::{Value, json};
-use skep_tests::{Lan, Node, skep, until};
+use skep_tests::{Lan, Node, until};
 use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -9,9 +9,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// A manager whose agent is in a memory cgroup of 512 MB.
-pub(crate) fn small_manager(binary: &Path) -> Node {
+fn small_manager() -> Node {
     let mut node = Node::prepare(&Arc::new(Lan::new()), "small");
-    node.use_binary(binary);
     let (root, file) = if Path::new("/sys/fs/cgroup/memory").is_dir() {
         ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
     } else {
@@ -42,7 +41,7 @@ fn unschedulable_spec(name: &str, replicas: u64, container: Value) -> Value {
 }
 
 /// A global service of 5 kB whose environment expands to 840 MB.
-pub(crate) fn template_bomb() -> Value {
+fn template_bomb() -> Value {
     let bomb = r#"{{range .Service.Labels}}{{range 14000}}{{printf "%1000s" ""}}{{end}}{{end}}"#;
     let env: Vec<String> = (0..60).map(|n| format!("A{n}={bomb}")).collect();
     json!({
@@ -77,7 +76,7 @@ fn peak_mib(node: &Node) -> u64 {
 
 #[test]
 fn costly_requests_are_rejected_with_the_name_of_the_limit() {
-    let node = small_manager(&skep());
+    let node = small_manager();
     let create = "/services/create";
     let many = unschedulable_spec("many", 100_000, json!({}));
     assert_limit_error(&node, create, &many.to_string(), "replicas in a swarm");
@@ -115,7 +114,7 @@ fn costly_requests_are_rejected_with_the_name_of_the_limit() {
 
 #[test]
 fn large_specs_fill_a_swarm_to_its_limit_and_can_be_listed_and_removed() {
-    let mut node = small_manager(&skep());
+    let mut node = small_manager();
     let large = |name: &str, replicas| {
         unschedulable_spec(
             name,

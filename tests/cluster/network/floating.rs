@@ -1,7 +1,7 @@
 //! Tests `skep.address` and `skep.mdns`. The simulation checks the election's times.
 
 use super::ingress::probe;
-use skep_tests::{Avahi, Cluster, CmdOutput, Lan, Node, skep_released_0_2, until};
+use skep_tests::{Avahi, Cluster, CmdOutput, Lan, Node, until};
 
 const ADDRESS: &str = "10.77.0.50";
 const PORTS: &str = "-p 8000:8000 -p 8000:8000/udp";
@@ -417,21 +417,4 @@ fn bad_values_are_refused_on_the_client_and_at_the_api() {
         !spec["TaskTemplate"].to_string().contains("skep.mdns"),
         "a change would restart it"
     );
-}
-
-#[test]
-#[ignore = "needs the binary of 0.2.0: tests/run upgrade"]
-fn a_task_on_a_node_of_0_2_0_answers_at_the_address() {
-    let mut cluster = Cluster::start_with_binary(Lan::new(), &skep_released_0_2(), 1, 1);
-    cluster.load("peer");
-    create(
-        &cluster[0],
-        "web",
-        &format!("{PORTS} -l skep.address={ADDRESS} --constraint node.role==worker"),
-    );
-    create(&cluster[0], "old", "--replicas 0 -l skep.address=nonsense");
-    cluster[0].upgrade(&skep_tests::skep());
-    holder(&cluster, &[0], ADDRESS);
-    wait_for_answers(&cluster[0], ADDRESS, 8000);
-    skep(&cluster[0], "service scale -d old=1").ok();
 }

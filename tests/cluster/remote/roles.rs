@@ -160,28 +160,3 @@ fn check_operator(laptop: &Laptop, host: &str) {
     assert_eq!(show("TaskTemplate.ForceUpdate"), "2");
     assert_eq!(show("Mode.Replicated.Replicas"), "2");
 }
-
-#[test]
-#[ignore = "needs the binary of 0.2.0: tests/run upgrade"]
-fn a_leader_of_0_2_0_serves_no_reader_or_operator() {
-    let mut cluster = Cluster::start(3, 0);
-    let laptop = laptop_at(&cluster, 2, &ROLES);
-    (0..2).for_each(|it| cluster[it].upgrade(&skep_tests::skep_released_0_2()));
-    cluster[2].stop_agent();
-    cluster.leader_except(&[2]);
-    cluster[2].start_agent();
-    wait("an admin is served", || {
-        laptop.skep("admin", "node ls").code == 0
-    });
-    laptop
-        .skep("admin", "access ls")
-        .fails_with("0.3.0 or later");
-    for line in ["swarm join-token worker", "service ls"] {
-        laptop.skep("reader", line).fails_with("older skep");
-    }
-    let _proxy = laptop.proxy("operator");
-    assert_eq!(
-        status(&laptop, "operator", "POST /services/web/update"),
-        "503"
-    );
-}

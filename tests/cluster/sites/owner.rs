@@ -1,7 +1,7 @@
 //! The owner's commands, where no site runs.
 
 use skep_tests::sites::Channel;
-use skep_tests::{Node, run, sample, skep_released, skep_released_0_2, skep_released_45b3a276};
+use skep_tests::{Node, sample};
 
 const CHECKSUMS: &str = "find shops -type f | sort | xargs sha256sum";
 
@@ -141,26 +141,5 @@ fn no_bundle_packs_the_keys_of_sites() {
         channel
             .sh("skep bundle create stack.yml -o a.skep")
             .fails_with("never packs");
-    }
-}
-
-#[test]
-fn released_versions_refuse_a_bundle_with_open_variables() {
-    let channel = Channel::start();
-    channel.bundle("shop.1.skep", "sleep 9999", "");
-    let bundle = channel.path("shop.1.skep");
-    for binary in [
-        skep_released(),
-        skep_released_0_2(),
-        skep_released_45b3a276(),
-    ] {
-        let mut node = Node::prepare(&channel.new_lan(), "old");
-        node.use_binary(&binary);
-        node.start_agent();
-        node.skep(&["swarm", "init"]).ok();
-        let mut deploy = node.in_netns(&[&binary.to_string_lossy(), "-H", &node.host()]);
-        run(deploy.args(["bundle", "deploy"]).arg(&bundle))
-            .fails_with("needs-the-values-of-a-site");
-        assert_eq!(node.skep(&["service", "ls", "-q"]).ok(), "");
     }
 }

@@ -3,11 +3,24 @@
 use super::assert_serves;
 use crate::membership::self_upgrade::{marked, release, runs};
 use skep_tests::sites::Channel;
-use skep_tests::skep_released_45b3a276;
 
 const MARK: &str = "a release that would strand the site";
 
-fn assert_site_falls_back_from(binary: &[u8]) {
+/// Returns the binary under test, changed so that every poll of its channel fails.
+fn binary_whose_requests_fail() -> Vec<u8> {
+    // HTTP allows no line break in this header of a poll.
+    let header = b"no-cache";
+    let mut binary = marked(MARK);
+    for start in 0..binary.len() - header.len() {
+        if binary[start] == header[0] && binary[start..].starts_with(header) {
+            binary[start + 2] = b'\n';
+        }
+    }
+    binary
+}
+
+#[test]
+fn a_site_falls_back_from_a_binary_whose_requests_fail() {
     let channel = Channel::start();
     channel.web_bundle(1);
     channel.sites("add", "berlin").ok();
@@ -15,7 +28,7 @@ fn assert_site_falls_back_from(binary: &[u8]) {
     let board = channel.boot("berlin");
     channel.wait_for("berlin", &["running"]);
 
-    let archive = release(&board, "next", binary);
+    let archive = release(&board, "next", &binary_whose_requests_fail());
     channel.publish("upgrade", &format!("{archive} --monitor 2s --timeout 45s"));
     channel.wait_for("berlin", &["failed", "got no order of its site"]);
     assert!(!runs(board.agent_pid(), MARK));
@@ -32,23 +45,4 @@ fn assert_site_falls_back_from(binary: &[u8]) {
             .contains("The upgrade is withdrawn")
     );
     channel.wait_for("berlin", &["running"]);
-}
-
-#[test]
-fn a_site_falls_back_from_a_binary_whose_requests_fail() {
-    // HTTP allows no line break in this header of a poll.
-    let header = b"no-cache";
-    let mut binary = marked(MARK);
-    for start in 0..binary.len() - header.len() {
-        if binary[start] == header[0] && binary[start..].starts_with(header) {
-            binary[start + 2] = b'\n';
-        }
-    }
-    assert_site_falls_back_from(&binary);
-}
-
-#[test]
-fn a_site_falls_back_from_a_version_without_sites() {
-    let released = std::fs::read(skep_released_45b3a276()).unwrap();
-    assert_site_falls_back_from(&[released, MARK.into()].concat());
 }

@@ -420,31 +420,6 @@ fn a_services_volume_is_restored_through_a_manager() {
 }
 
 #[test]
-#[ignore = "needs the released binary: tests/run upgrade"]
-fn a_released_agent_and_its_shims_get_a_clear_error() {
-    let mut cluster =
-        Cluster::start_with_binary(Lan::new(), &skep_tests::skep_released_0_2(), 1, 1);
-    cluster[1].load("busybox");
-    sh(
-        &cluster[1],
-        "skep run -d --name app -v data:/data busybox sleep 1d",
-    )
-    .ok();
-    let export = "skep volume export data --node n1 -o a.tar";
-    sh(&cluster[0], export).fails_with("too old to export");
-    for (number, error) in [(0, "node n1: its skep is too old"), (1, "restart it once")] {
-        cluster[number].upgrade(&skep_tests::skep());
-        until(error, || {
-            sh(&cluster[0], export).err.contains(error).then_some(())
-        });
-    }
-    for remedy in ["skep pause app", "skep restart -t 0 app"] {
-        sh(&cluster[1], remedy).ok();
-        sh(&cluster[0], export).ok();
-    }
-}
-
-#[test]
 fn a_sparse_file_in_an_export_survives_cp_import_and_load() {
     let node = Node::start("one");
     node.load("busybox");
@@ -509,12 +484,13 @@ fn bsdtars_pipes_are_read_and_a_flipped_bit_is_reported() {
 }
 
 #[test]
+#[ignore = "needs the binary of 0.5.0 in SKEP_RELEASED_BIN"]
 fn a_released_agents_layers_keep_their_digests() {
     let mut node = Node::prepare(&Arc::new(Lan::new()), "one");
-    node.use_binary(&skep_tests::skep_released_0_2());
+    node.use_binary(&skep_tests::skep_released());
     node.boot();
     node.load("busybox");
-    // The released agent unpacks the sparse files wrongly. The large one gets tar-split metadata.
+    // Only the large sparse file gets tar-split metadata.
     sh(
         &node,
         r#"for size in 1K 300K; do
@@ -533,9 +509,38 @@ fn a_released_agents_layers_keep_their_digests() {
         skep save sparse:1K sparse:300K | sha256sum"#;
     let before = sh(&node, archives).ok().to_owned();
     node.upgrade(&skep_tests::skep());
+    sh(&node, "! skep doctor 2>&1 | grep /layers/").ok();
+    assert_eq!(sh(&node, archives).ok(), before);
+}
+
+/// Versions before 0.3.0 unpacked a PAX sparse file in its encoded form, and no later one rewrites
+/// their layers. BusyBox's tar still unpacks it that way.
+#[test]
+fn layers_with_encoded_sparse_files_keep_their_digests() {
+    let mut node = Node::start("one");
+    sh(
+        &node,
+        "for size in 1K 300K; do
+            head -c $size /dev/urandom > db; truncate -s 5M db; touch -d @1000000000 db
+            tar -cSf $size.tar --format=pax db; skep import $size.tar sparse:$size
+        done",
+    )
+    .ok();
+    let save = "set -o pipefail; skep save sparse:1K sparse:300K | sha256sum";
+    let before = sh(&node, save).ok().to_owned();
+    node.stop_agent();
+    sh(
+        &node,
+        r#"for size in 1K 300K; do
+            file=$(find $V/../layers -name db -exec sh -c 'tar -xOf $0 | cmp -s - $1' $size.tar {} \; -print)
+            rm "$file"; busybox tar -xf $size.tar -C "${file%/db}"
+        done"#,
+    )
+    .ok();
+    node.start_agent();
     let doctor = || sh(&node, "skep doctor 2>&1 || true").ok().to_owned();
     assert!(!doctor().contains("/layers/"), "{}", doctor());
-    assert_eq!(sh(&node, archives).ok(), before);
+    assert_eq!(sh(&node, save).ok(), before);
     sh(
         &node,
         "truncate -s 1 $(find $V/.. -path '*/GNUSparseFile.*/db')",

@@ -6,11 +6,9 @@
 
 use crate::membership::self_upgrade::{assert_has, marked, release, runs, upgrade};
 use skep_tests::{
-    Client, Cluster, CmdOutput, Lan, Laptop, Node, StopOnDrop, run, skep, skep_released_0_3,
-    skep_released_0_4, skep_released_45b3a276, within,
+    Client, Cluster, CmdOutput, Lan, Laptop, Node, StopOnDrop, run, skep, skep_released, within,
 };
 use std::fs;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -81,7 +79,6 @@ impl Customer {
 }
 
 struct Shop {
-    released: PathBuf,
     cluster: Cluster,
     laptop: Laptop,
     customer: Arc<Customer>,
@@ -89,8 +86,8 @@ struct Shop {
 
 impl Shop {
     /// Only the released binary runs here, also as the client.
-    fn start(released: PathBuf) -> Self {
-        let cluster = Cluster::start_with_binary(Lan::new(), &released, NODES, 0);
+    fn start() -> Self {
+        let cluster = Cluster::start_with_binary(Lan::new(), &skep_released(), NODES, 0);
         cluster.load("busybox");
         let create = ["config", "create", "order", "-"];
         cluster[0]
@@ -120,7 +117,6 @@ volumes: {{data: {VOLUME}}}"
             confirmed: Mutex::default(),
         });
         let shop = Self {
-            released,
             cluster,
             laptop,
             customer,
@@ -135,7 +131,7 @@ volumes: {{data: {VOLUME}}}"
 
     /// Runs the released client on the laptop, with the key.
     fn released_client(&self, line: &str) -> CmdOutput {
-        run(&mut self.laptop.command_of(&self.released, "admin", line))
+        run(&mut self.laptop.command_of(&skep_released(), "admin", line))
     }
 
     fn current_client(&self, line: &str) -> CmdOutput {
@@ -188,25 +184,9 @@ volumes: {{data: {VOLUME}}}"
 }
 
 #[test]
-#[ignore = "needs the binary of 45b3a276: tests/run upgrade"]
-fn a_volume_an_address_and_a_key_of_45b3a276_survive_an_upgrade_in_place() {
-    upgrade_in_place(skep_released_45b3a276());
-}
-
-#[test]
-#[ignore = "needs the binary of 0.3.0: tests/run upgrade"]
-fn a_volume_an_address_and_a_key_of_0_3_0_survive_an_upgrade_in_place() {
-    upgrade_in_place(skep_released_0_3());
-}
-
-#[test]
-#[ignore = "needs the binary of 0.4.0: tests/run upgrade"]
-fn a_volume_an_address_and_a_key_of_0_4_0_survive_an_upgrade_in_place() {
-    upgrade_in_place(skep_released_0_4());
-}
-
-fn upgrade_in_place(released: PathBuf) {
-    let mut shop = Shop::start(released);
+#[ignore = "needs the binary of 0.5.0 in SKEP_RELEASED_BIN"]
+fn a_volume_an_address_and_a_key_survive_an_upgrade_in_place() {
+    let mut shop = Shop::start();
     let (primary, pid) = shop.task();
     shop.customer.clone().order_during(|| {
         // With the primary second, each version sends rounds to the other.
@@ -223,25 +203,9 @@ fn upgrade_in_place(released: PathBuf) {
 }
 
 #[test]
-#[ignore = "needs the binary of 45b3a276: tests/run upgrade"]
-fn a_volume_an_address_and_a_key_of_45b3a276_survive_swarm_upgrade() {
-    upgrade_by_command(skep_released_45b3a276());
-}
-
-#[test]
-#[ignore = "needs the binary of 0.3.0: tests/run upgrade"]
-fn a_volume_an_address_and_a_key_of_0_3_0_survive_swarm_upgrade() {
-    upgrade_by_command(skep_released_0_3());
-}
-
-#[test]
-#[ignore = "needs the binary of 0.4.0: tests/run upgrade"]
-fn a_volume_an_address_and_a_key_of_0_4_0_survive_swarm_upgrade() {
-    upgrade_by_command(skep_released_0_4());
-}
-
-fn upgrade_by_command(released: PathBuf) {
-    let mut shop = Shop::start(released);
+#[ignore = "needs the binary of 0.5.0 in SKEP_RELEASED_BIN"]
+fn a_volume_an_address_and_a_key_survive_swarm_upgrade() {
+    let mut shop = Shop::start();
     let (primary, pid) = shop.task();
     let archive = release(&shop.cluster[0], "current", &marked("current"));
     shop.customer.order_during(|| {
