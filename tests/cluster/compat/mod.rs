@@ -7,6 +7,7 @@ mod backup;
 mod bundles;
 pub(crate) mod compose;
 mod embedded;
+mod every_record;
 pub(crate) mod fleet;
 mod leader;
 mod node;

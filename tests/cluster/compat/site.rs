@@ -37,7 +37,8 @@ fn record() {
     let channel = Channel::start();
     let mut board = Node::prepare(&channel.new_lan(), "board");
     join(&channel, &mut board);
-    record_releases(&channel, &mut board, FIXTURE);
+    run_first_release(&channel, &board);
+    record_with_open_order(&channel, &mut board, FIXTURE);
 }
 
 fn join(channel: &Channel, board: &mut Node) {
@@ -50,13 +51,17 @@ fn join(channel: &Channel, board: &mut Node) {
         .ok();
 }
 
-fn record_releases(channel: &Channel, board: &mut Node, fixture: &str) {
+fn run_first_release(channel: &Channel, board: &Node) {
     release(channel, 1);
     channel.wait_for("berlin", &["runs shop.1.skep"]);
     until("the leader has judged the release", || {
         let log = board.log();
         log.contains("of stack shop is deployed").then_some(())
     });
+}
+
+/// Cuts the board's power, orders release 2, and writes the fixture.
+fn record_with_open_order(channel: &Channel, board: &mut Node, fixture: &str) {
     board.power_off();
     release(channel, 2);
     let output = channel.path("fixture");
@@ -142,7 +147,8 @@ fn record_shared() {
     channel.sh(create).ok();
     channel.publish("release", "os.1.skep");
     wait_for_os_release(&channel);
-    record_releases(&channel, &mut board, OF_0_4_0);
+    run_first_release(&channel, &board);
+    record_with_open_order(&channel, &mut board, OF_0_4_0);
 }
 
 #[test]
@@ -166,4 +172,46 @@ fn a_shared_site_of_0_4_0_takes_a_stored_order_and_then_a_colleagues() {
     wait_for_file(&board, "shop_web", "/etc/hostname", "ulm");
     let shown = channel.sites("ls", "berlin");
     assert!(shown.out.contains("CITY=\"ulm\""), "{shown}");
+}
+
+/// Like `OF_0_4_0`, after a rekey: the open order is sealed to the site's key pair.
+const OF_0_5_0: &str = "format1/site-0.5.0.tar.xz";
+
+fn record_rekeyed() {
+    let channel = Channel::start_shared();
+    let mut board = trusting_board(&channel);
+    join(&channel, &mut board);
+    run_first_release(&channel, &board);
+    channel.wait_for("berlin", &["running"]);
+    let rekeyed = channel.sites("rekey", "shops/recovery.key");
+    assert!(
+        rekeyed.ok().contains("new orders of site berlin"),
+        "{rekeyed}"
+    );
+    channel.publish("set", "berlin CITY=bonn");
+    wait_for_file(&board, "shop_web", "/etc/hostname", "bonn");
+    channel.wait_for("berlin", &["running"]);
+    record_with_open_order(&channel, &mut board, OF_0_5_0);
+}
+
+#[test]
+fn a_rekeyed_site_of_0_5_0_takes_a_sealed_order_and_then_a_colleagues() {
+    if skep_compat::should_record(OF_0_5_0) {
+        record_rekeyed();
+    }
+    let channel = Channel::prepare_shared();
+    unpack(OF_0_5_0, &channel.path(""));
+    assert_eq!(channel.list()[0]["Release"], "shop.1.skep");
+    let mut board = trusting_board(&channel);
+    copy(&channel.path("board"), &board.data_dir());
+    board.start_agent();
+    wait_for_file(&board, "shop_web", "/data", &data(2));
+    wait_for_file(&board, "shop_web", "/etc/hostname", "bonn");
+    // A site that had lost its key pair would be `claimed`.
+    channel.wait_for("berlin", &["running runs shop.2.skep"]);
+
+    let colleague =
+        "mkdir colleague; cp shops/sites.key colleague; skep sites set colleague berlin CITY=ulm";
+    channel.sh(colleague).ok();
+    wait_for_file(&board, "shop_web", "/etc/hostname", "ulm");
 }

@@ -20,6 +20,7 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// Returns the path of a fixture, such as `format1/node.tar.xz`.
 pub fn path(file: &str) -> PathBuf {
@@ -114,6 +115,28 @@ pub fn value(name: &str, current: &impl Serialize) {
     let file = format!("format1/{name}.json");
     let stored = lines(&file, || vec![format!("{:#}", to_value(current))]);
     assert_keeps(&file, &parse(&stored.concat()), &to_value(current));
+}
+
+/// Checks that a record which was read and encoded again has lost nothing. JSON may have gained
+/// fields.
+#[track_caller]
+pub fn rewritten(name: &str, stored: &[u8], current: &[u8]) {
+    match [stored, current].map(serde_json::from_slice::<Value>) {
+        [Ok(stored), Ok(current)] => assert_keeps(name, &stored, &current),
+        _ => assert_eq!(current, stored, "{name}: the encoding changed"),
+    }
+}
+
+/// Returns the file `./NAME` of a fixture that is a tar archive.
+#[track_caller]
+pub fn archived_file(fixture: &str, name: &str) -> Vec<u8> {
+    let mut tar = Command::new("tar");
+    tar.args(["--extract", "--to-stdout", "--file"]);
+    tar.arg(path(fixture)).arg(format!("./{name}"));
+    let output = tar.output().expect("tar is installed");
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{fixture}: {error}");
+    output.stdout
 }
 
 /// Checks that `current` includes every name in the released list.

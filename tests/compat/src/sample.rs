@@ -34,8 +34,8 @@ pub(crate) fn all<T: DeserializeOwned>() -> Vec<T> {
 struct Generator {
     counter: u16,
     flag: bool,
-    /// The next string is parsed as a digest.
-    wants_digest: bool,
+    /// The type that is being generated, which may parse the next string.
+    wanted_type: &'static str,
     /// How often each enum, identified by its variants, has been generated.
     uses: BTreeMap<&'static [&'static str], usize>,
     used_new_variant: bool,
@@ -50,7 +50,7 @@ impl Generator {
     }
 
     fn generate<'de, S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
-        self.wants_digest = std::any::type_name::<S::Value>().contains("Digest");
+        self.wanted_type = std::any::type_name::<S::Value>();
         seed.deserialize(self)
     }
 
@@ -78,8 +78,11 @@ impl<'de> de::Deserializer<'de> for &mut Generator {
         false
     }
 
-    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let name = std::any::type_name::<V::Value>();
+        if name == std::any::type_name::<serde_json::Value>() {
+            return self.deserialize_str(visitor);
+        }
         Err(de::Error::custom(format!("cannot generate a {name}")))
     }
 
@@ -110,8 +113,10 @@ impl<'de> de::Deserializer<'de> for &mut Generator {
 
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let number = self.next();
-        visitor.visit_string(if self.wants_digest {
+        visitor.visit_string(if self.wanted_type.contains("Digest") {
             format!("sha256:{number:064x}")
+        } else if self.wanted_type.contains("DataIdentity") {
+            format!("{number:016x}:1:0a0b0c0d:2")
         } else {
             format!("s{number}")
         })
