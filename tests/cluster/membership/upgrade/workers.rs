@@ -18,7 +18,7 @@ fn run_line(node: &Node, line: &str) -> CmdOutput {
 /// Deploys a proxy with these constraints, and on `n2` a database with a replicated volume.
 fn deploy(manager: &Node, proxy_constraints: &[&str], level: &str) {
     let service = |constraints: &[&str]| {
-        json!({"image": "peer:1", "command": "sleep 1d", "stop_signal": "KILL", "restart": "always",
+        json!({"image": "peer:1", "entrypoint": "/usr/bin/perl -e sleep", "stop_signal": "KILL", "restart": "always",
             "deploy": {"placement": {"constraints": constraints}, "update_config": {"monitor": "1s"}}})
     };
     let mut proxy = service(proxy_constraints);
