@@ -77,7 +77,7 @@ pub(crate) struct LeaderTime {
 
 /// One token's limits and their use. Add fields only at the end.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Ledger {
+pub(crate) struct Ledger {
     token: String,
     uses_max: Option<u64>,
     used: u64,

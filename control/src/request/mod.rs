@@ -10,7 +10,7 @@ mod attach;
 mod image_tag;
 mod ipam;
 mod join;
-mod join_limits;
+pub(crate) mod join_limits;
 mod last_backup;
 mod limits;
 mod macvlan;

@@ -23,7 +23,7 @@ pub enum RebootStep {
 /// The managers that may reboot, each with the boot ID that gossip had for it then.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Reboots {
+pub(crate) struct Reboots {
     managers: BTreeMap<NodeId, u32>,
 }
 

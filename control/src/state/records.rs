@@ -652,5 +652,12 @@ mod compat {
         skep_compat::json::<super::stack::LatestRelease>("stack-release");
         skep_compat::json::<skep_model::project_files::ProjectFiles>("project-files");
         skep_compat::json::<skep_model::os::OsOrder>("os-order");
+        skep_compat::json::<skep_model::backup::BackupLog>("backup-log");
+        skep_compat::json::<skep_model::backup::BackedUpData>("backed-up-data");
+        skep_compat::json::<skep_model::data_restore::DataRestore>("restore");
+        skep_compat::json::<skep_model::data_restore::RestorePlan>("restore-plan");
+        skep_compat::json::<skep_model::replication::FailoverLog>("volume-failovers");
+        skep_compat::json::<skep_model::updates::ProjectUpdates>("image-updates");
+        skep_compat::json::<crate::volumes::known::KnownData>("known-data");
     }
 }
