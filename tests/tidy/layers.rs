@@ -175,6 +175,8 @@ pub(crate) const CONTROL: &[Row] = &[
             "worker",
             "discovery",
             "view",
+            // Only its tests do, which read every kind of record from stored logs.
+            "volumes",
             // Only its tests do, which follow a condition from an input to an alert.
             "health",
             "updates",

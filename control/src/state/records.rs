@@ -658,6 +658,5 @@ mod compat {
         skep_compat::json::<skep_model::data_restore::RestorePlan>("restore-plan");
         skep_compat::json::<skep_model::replication::FailoverLog>("volume-failovers");
         skep_compat::json::<skep_model::updates::ProjectUpdates>("image-updates");
-        skep_compat::json::<crate::volumes::known::KnownData>("known-data");
     }
 }

@@ -154,4 +154,9 @@ mod tests {
         let record = KnownData::from_bytes(stored.as_bytes()).unwrap();
         assert_eq!(record.to_bytes().unwrap(), stored.as_bytes());
     }
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::json::<KnownData>("known-data");
+    }
 }
