@@ -112,7 +112,8 @@ fn labels_carry_the_arguments_of_requests() {
 
     for (restarted, uses_left) in [("", 6), (USES, 7)] {
         let Cluster { meta, mut spec, .. } = leader.cluster();
-        assert_eq!(spec.labels, labels(&[(USES, "7")]));
+        let stored = labels(&[(USES, "7"), ("skep.worker-access", "none")]);
+        assert_eq!(spec.labels, stored);
         let argument = labels(&[("skep.join.restart", restarted)]);
         spec.labels.extend(argument);
         leader.request(Request::SwarmUpdate {
