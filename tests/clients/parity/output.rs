@@ -248,9 +248,9 @@ const SERVICE_COMMANDS: &[(&str, MustMatch)] = &[
     ("swarm update --cert-expiry 1m", All),
     // Only skep's spec has a label, for the workers' access.
     (
-        "info --format '{{with .Swarm.Cluster.Spec}}{{.Name}} {{json .Orchestration}} \
-         {{json .Raft}} {{json .Dispatcher}} {{json .CAConfig}} {{json .TaskDefaults}} \
-         {{json .EncryptionConfig}}{{end}}'",
+        "info --format '{{with .Swarm.Cluster.Spec}}[{{json .Name}},{{json .Orchestration}},\
+         {{json .Raft}},{{json .Dispatcher}},{{json .CAConfig}},{{json .TaskDefaults}},\
+         {{json .EncryptionConfig}}]{{end}}'",
         All,
     ),
     ("service ls", All),

@@ -75,7 +75,7 @@ fn dockerd_gets_a_stack_in_steps() {
     let deploy = "deploy --resolve-image never -c - shop";
     let own = "content: a";
     stack(deploy, "external: true").fails_with("secret not found: key");
-    stack(&format!("{deploy} --rollback-on-failure"), own).fails_with("0.3.0 or later");
+    stack(&format!("{deploy} --rollback-on-failure"), own).fails_with("needs a skep node");
     assert!(
         stack(deploy, own)
             .ok()

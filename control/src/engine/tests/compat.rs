@@ -18,6 +18,9 @@ const DIRECTORIES: [(&str, &str); 3] = [
     ("format1/site-0.5.0.tar.xz", "board"),
 ];
 const KINDS_OF_0_5_0: usize = 36;
+
+/// Reads the records of one kind, and returns its name if the states have any.
+type Check = fn(&[State]) -> Option<&'static str>;
 /// The kinds that 0.5.0 does not have. `note` exists only in tests.
 const LATER_KINDS: &[&str] = &["kept-access", "kept-images", "note"];
 
@@ -62,7 +65,7 @@ fn check<T: Record>(states: &[State]) -> Option<&'static str> {
 #[test]
 fn data_directories_of_0_5_0_have_every_kind_of_record_and_each_is_read_whole() {
     let states = DIRECTORIES.map(|(fixture, directory)| stored_state(fixture, directory));
-    let checks: [fn(&[State]) -> Option<&'static str>; KINDS_OF_0_5_0] = [
+    let checks: [Check; KINDS_OF_0_5_0] = [
         check::<StackHistory>,
         check::<StackContent>,
         check::<LatestRelease>,
