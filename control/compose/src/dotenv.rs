@@ -4,7 +4,7 @@
 //! takes its value from the environment. Quoted values may span lines. Variables
 //! are substituted except in single quotes.
 
-use super::encoding::{SAVE_AS_UTF8, UNDECODABLE};
+use super::encoding::{SAVE_AS_UTF8, UNDECODABLE, position_at};
 use super::error::{ComposeError, Position};
 use super::interpolate::{Lookup, substitute};
 use super::variable_uses::{Read, VariableState};
@@ -36,6 +36,11 @@ impl DotEnv {
 }
 
 pub(super) fn parse(text: &str, lookup: Lookup<'_>) -> Result<DotEnv, ComposeError> {
+    // UTF-16 without its mark has NULs. Its names would all be wrong, and so its variables unset.
+    if let Some(at) = text.find('\0') {
+        let message = format!("this {SAVE_AS_UTF8}");
+        return Err(ComposeError::new(position_at(text, at), message));
+    }
     let mut parser = Parser {
         rest: text.trim_start_matches('\u{feff}'),
         line: 1,
@@ -244,6 +249,14 @@ mod tests {
 
     fn read(text: &str) -> Result<DotEnv, ComposeError> {
         parse(text, &|name| (name == "HOME").then(|| "/root".to_owned()))
+    }
+
+    #[test]
+    fn utf_16_without_its_mark_is_refused() {
+        for text in ["V\0=\0o\0k\0", "#\0 \0V\0=\x001\0", "\0V\0=\x001\0\r\0\n"] {
+            let error = read(text).expect_err(text).to_string();
+            assert!(error.contains("save the file as UTF-8"), "{error}");
+        }
     }
 
     #[test]

@@ -65,7 +65,7 @@ impl Engine {
                 node: peer.node.clone(),
                 addr: peer.addr,
             },
-            Message::Next("something of the next version".into()).into(),
+            Message::Next("something of the next version".into()),
         ));
         self.reporter.on_connected(&peer.node);
         let is_known = self.state.node(&peer.node).is_some();

@@ -160,6 +160,18 @@ fn a_deploy_names_the_paused_board_that_keeps_its_container() {
 }
 
 #[test]
+fn on_each_board_a_global_containers_name_means_that_boards_container() {
+    let project = format!("services: {{agent: {{{SLEEP}, deploy: {{mode: global}}}}}}");
+    let owner = owner_of(1, &project);
+    owner.skep("compose up -d --wait").ok();
+    for board in [&owner.cluster[0], &owner.cluster[1]] {
+        let own = board.skep(&["ps", "-q", "--no-trunc"]);
+        let named = board.skep(&["inspect", "--format", "{{.Id}}", "shop-agent-1"]);
+        assert_eq!(named.ok(), own.ok());
+    }
+}
+
+#[test]
 fn a_habit_of_compose_starts_no_second_database() {
     let owner = owner_of(
         0,

@@ -32,6 +32,7 @@ fn after_a_plain_init_a_worker_gets_no_secret_of_another_board() {
         "compose up -d",
         "compose ps",
         "secret ls",
+        "swarm join-token worker",
         "swarm update --worker-access full",
     ] {
         skep(worker, line).fails_with(REMEDY);

@@ -18,6 +18,9 @@ pub const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
 /// The label that holds its name.
 pub const SERVICE_NAME_LABEL: &str = "com.docker.swarm.service.name";
 
+const TASK_NAME_LABEL: &str = "com.docker.swarm.task.name";
+const NODE_ID_LABEL: &str = "com.docker.swarm.node.id";
+
 /// Compose's label for the project that a container belongs to.
 pub const PROJECT_LABEL: &str = "com.docker.compose.project";
 /// Compose's label for the container's service, without the project's name.
@@ -76,8 +79,8 @@ impl TaskIdentity<'_> {
         for (key, value) in [
             ("com.docker.swarm.task", String::new()),
             ("com.docker.swarm.task.id", self.task_id.to_owned()),
-            ("com.docker.swarm.task.name", self.container_name()),
-            ("com.docker.swarm.node.id", self.node_id.to_owned()),
+            (TASK_NAME_LABEL, self.container_name()),
+            (NODE_ID_LABEL, self.node_id.to_owned()),
             (SERVICE_ID_LABEL, self.service_id.to_owned()),
             (SERVICE_NAME_LABEL, self.service_name.to_owned()),
         ] {
@@ -85,6 +88,12 @@ impl TaskIdentity<'_> {
         }
         labels
     }
+}
+
+/// Returns true for the container of a global service, whose task has its node's ID in place of a slot.
+pub fn is_global_task(labels: &Labels) -> bool {
+    let names = labels.get(TASK_NAME_LABEL).zip(labels.get(NODE_ID_LABEL));
+    names.is_some_and(|(task, node)| task.rsplit('.').nth(1) == Some(node))
 }
 
 fn depends_on(of_service: &Labels) -> String {

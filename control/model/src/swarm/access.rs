@@ -19,7 +19,7 @@ pub enum WorkerAccess {
     None,
     /// It may also list and inspect services, tasks, nodes and networks.
     Read,
-    /// Everything that a manager's socket may do, except reading keys and tokens.
+    /// Everything that a manager's socket may do.
     Full,
 }
 

@@ -16,6 +16,7 @@ use skep_base::error::{Error, Kind, Result};
 use skep_base::mutex::lock;
 use skep_control::engine::Contact;
 use skep_model::CONTAINER_NAME_LABEL;
+use skep_oci::task::is_global_task;
 use skep_types::routing::Place;
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -93,7 +94,13 @@ pub(super) async fn find_here_or_task<B: Containers + Peers + System>(
         is_id_prefix: is_id_prefix && name.len() < SHORT_ID_CHARS,
     };
     let local = match node.container(name, false).await {
-        Ok(container) if is_short_name(name, &container) => Ok(found(Location::Local, false)),
+        Ok(container) if is_short_name(name, &container) => {
+            // Every node's container of a global service has the same name, and none of them moves.
+            if is_global_task(&container.create.config.labels) {
+                return Ok(found(Location::Local, false));
+            }
+            Ok(found(Location::Local, false))
+        }
         Ok(container) if is_short_id_prefix(name, &container) => Ok(found(Location::Local, true)),
         Ok(_) => return Ok(found(Location::Local, false)),
         Err(error) if error.kind == Kind::NotFound => Ok(found(Location::Unknown, false)),

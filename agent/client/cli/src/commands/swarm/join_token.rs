@@ -6,6 +6,7 @@ use skep_client::host::Host;
 use skep_client::routes::swarm::Rotation;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_control::request::{JOIN_RESTART_LABEL, JoinLabels};
+use skep_model::WORKER_ACCESS_REMEDY;
 use skep_model::{Labels, NodeRole, SECOND};
 use skep_templates::json::Value;
 use skep_types::node::{ManagerStatus, role_name};
@@ -49,10 +50,15 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
 /// Makes the changes of `options`, if there are any, and returns the swarm as it is then.
 fn change_token(client: &Client, options: &Options<'_>) -> CliResult<Swarm> {
     let mut swarm = client.inspect_swarm_document()?;
-    if swarm.typed.join_tokens.is_none() && matches!(client.host(), Host::Fleet(_)) {
-        return Err(Exit::failure(
-            "this key may not see join tokens: use a key with the role admin",
-        ));
+    if swarm.typed.join_tokens.is_none() {
+        return Err(Exit::failure(match client.host() {
+            Host::Fleet(_) => {
+                "this key may not see join tokens: use a key with the role admin".to_owned()
+            }
+            _ => format!(
+                "this worker may not see join tokens: use a manager, or {WORKER_ACCESS_REMEDY}"
+            ),
+        }));
     }
     let has_new_limits = apply_limits(client, options, swarm.raw.at_mut("Spec"))?;
     if !has_new_limits && !options.rotates {
