@@ -128,7 +128,16 @@ fn a_project_that_was_replicated_later_fails_over_when_the_leader_had_it() {
         client.current_dir(&dir);
         skep_tests::run(client.args(["compose", "up", "-d", "--wait"])).ok();
     };
+    // These boards share a file system, so each of them has ./data.
+    let set_others = |availability: &str| {
+        for other in (0..3).filter(|index| *index != old) {
+            let update = format!("node update --availability {availability} n{other}");
+            skep(&cluster[old], &update).ok();
+        }
+    };
+    set_others("pause");
     deploy("");
+    set_others("active");
     assert_eq!(exec(&cluster, "db", "echo sale >/data/rows").0, old);
     deploy("x-skep-replicate: true");
     within(PATIENCE, "the replica is current", || {
