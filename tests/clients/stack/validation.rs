@@ -86,5 +86,5 @@ fn dockerd_gets_a_stack_in_steps() {
             .ok()
             .contains("Updating service shop_web")
     );
-    stack("history shop", own).fails_with("keeps no history");
+    stack("history shop", own).fails_with("runs an older skep or none");
 }

@@ -11,7 +11,7 @@ use crate::http::router::{RouteTarget, Router};
 use crate::{proxy, time};
 use skep_backend::{Events, Peers, System};
 use skep_base::clock::with_timeout;
-use skep_base::error::{Error, Kind, Result};
+use skep_base::error::{Error, Result};
 use skep_base::threads;
 use skep_control::engine::{Contact, View};
 use skep_model::{Labels, NodeId, WallTime};
@@ -215,7 +215,6 @@ pub(crate) async fn gather<B: Events + Peers + System>(
         let reason = match &answer {
             Ok(it) if !it.is_truncated => None,
             Ok(_) => Some("it has more entries: ask for a shorter period".to_owned()),
-            Err(e) if e.kind == Kind::NotFound => Some("its version keeps no history".to_owned()),
             Err(e) => Some(e.message.clone()),
         };
         let mut entries = answer.unwrap_or_default().entries;
