@@ -33,7 +33,8 @@ pub(super) fn may_return(
         && !input.is_fenced(task)
 }
 
-/// Removes replacements that have not run yet and whose original is back.
+/// Removes replacements that have not run yet and whose original is back. An update may have put its
+/// successor after the replacement meanwhile.
 pub(super) fn cancel_replacements(pass: &mut PlanPass<'_>, slots: &mut Slots<'_>) {
     let input = pass.input;
     let is_up = |task: &&Assignment| {
@@ -41,13 +42,22 @@ pub(super) fn cancel_replacements(pass: &mut PlanPass<'_>, slots: &mut Slots<'_>
         node.is_some_and(|node| input.reaches.of(node) == NodeLiveness::Up)
     };
     for slot in slots.values_mut() {
-        while let [older @ .., newest] = &slot.live[..]
-            && !newest.by_update
-            && !has_run(input, newest)
-            && older.iter().any(is_up)
+        for at in (1..slot.live.len()).rev() {
+            let task = slot.live[at];
+            if !task.by_update && !has_run(input, task) && slot.live[..at].iter().any(is_up) {
+                pass.end(slot.live.remove(at), TaskState::Remove);
+            }
+        }
+        // The handover would stop the original only for the successor, which may wait for ever.
+        if let [_, .., replacement, _] = slot.live[..]
+            && !replacement.by_update
+            && has_run(input, replacement)
         {
-            pass.end(newest, TaskState::Remove);
-            slot.live.pop();
+            let originals: Vec<_> = slot.live.drain(..slot.live.len() - 2).collect();
+            for original in originals {
+                slot.evict(input, original);
+                pass.end(original, TaskState::Shutdown);
+            }
         }
     }
 }
