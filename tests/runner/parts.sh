@@ -43,7 +43,7 @@ part_gate() {
     note tests/sets $?
     # No package is installed beside the tests. The part rest repeats and reports a failed download.
     finish_job more-downloads || true
-    run_tests gate "(not $with_nodes | $(set_of gate)) & $(ordinary_tests)"
+    run_tests gate "((not $with_nodes) - $(set_of slow) | $(set_of gate)) & $(ordinary_tests)"
 }
 fetch_for_gate() { tests/runner/needs install gate && packages shellcheck && tests/browser/install; }
 
@@ -59,13 +59,13 @@ rest_needs() { node_needs browser && tests/browser/install && pinned_compose; }
 part_rest() {
     ready rest "finish_job more-downloads" rest_needs || return 0
     has_job musl || start_builds
-    ready rest compile_other_tests "choose_programs --test sim --test browser --test tools --test cluster --test clients" "finish_job musl" "use_binary ${musl_binary:?}" || return 0
+    ready rest compile_other_tests "choose_programs --lib --bins --test sim --test browser --test tools --test cluster --test clients" "finish_job musl" "use_binary ${musl_binary:?}" || return 0
     judge_lints "clippy of the other tests"
     sets_match tests/sets/compose-oracle
     note tests/sets/compose-oracle $?
     start_job lints compile_benchmarks_and_fuzz_targets
     SIM_FIXED=numbered run_tests rest \
-        "(binary(sim) - $(set_of unseeded) | binary(browser) | $(set_of compose-oracle) | $with_nodes - $(set_of gate)) & $(ordinary_tests)"
+        "($units & $(set_of slow) | binary(sim) - $(set_of unseeded) | binary(browser) | $(set_of compose-oracle) | $with_nodes - $(set_of gate)) & $(ordinary_tests)"
     # Both the quickstart and the upgrade mostly wait for timers, so they run at once.
     job_niceness=0 start_job quickstart timeout --foreground --kill-after=10 "${check_seconds_max:?}" cross/quickstart --check
     if has_released_source; then
