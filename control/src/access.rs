@@ -7,50 +7,42 @@
 use crate::discovery::NodeRouteInfo;
 use crate::state::State;
 use crate::state::kept_access::KeptAccess;
-use crate::wire::{ClusterInfo, Grant, WorkerGrants};
+use crate::wire::{ClusterInfo, Grant, Grants, WorkerPolicy};
 use skep_model::*;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Returns true if the cluster info lists some node not as a manager, so that its claims are filtered.
-pub(crate) fn has_workers(state: &State) -> bool {
-    state.nodes().any(|node| node.raft_id.is_none())
+/// Returns `None` if workers have full access.
+pub(crate) fn worker_policy(state: &State) -> Option<WorkerPolicy> {
+    let access = state.cluster()?.worker_access();
+    (access != WorkerAccess::Full).then(|| WorkerPolicy {
+        access,
+        viewers: KeptAccess::of(state).viewers(state),
+    })
 }
 
-/// Returns what each worker may claim, or `None` if workers have full access.
-pub(crate) fn worker_grants(state: &State) -> Option<WorkerGrants> {
-    let access = state.cluster()?.worker_access();
-    if access == WorkerAccess::Full {
-        return None;
+/// Returns what a restricted worker may claim. A member of Raft needs no grant, because the cluster
+/// info lists it as a manager.
+pub(crate) fn grant_of(state: &State, worker: &NodeId) -> Option<Grant> {
+    let node = state.node(worker).filter(|node| node.raft_id.is_none())?;
+    let mut grant = Grant::default();
+    let live = state.assignments_on(worker).filter(|item| item.is_live());
+    grant.services.extend(live.map(|item| item.service.clone()));
+    let task_addresses = state
+        .assignments_on(worker)
+        .flat_map(|item| &item.addresses);
+    for address in task_addresses.chain(&node.addresses) {
+        let ips = grant.addresses.entry(address.network.clone());
+        ips.or_default().insert(address.ip);
     }
-    let mut grants: BTreeMap<NodeId, Grant> = BTreeMap::new();
-    // Without grants, a fleet of managers need not send its cluster info for each new task.
-    let needs_grants = has_workers(state);
-    for node in state.nodes().filter(|_| needs_grants) {
-        let grant = grants.entry(node.id.clone()).or_default();
-        let live = state.assignments_on(&node.id).filter(|item| item.is_live());
-        grant.services.extend(live.map(|item| item.service.clone()));
-        let task_addresses = state
-            .assignments_on(&node.id)
-            .flat_map(|item| &item.addresses);
-        for address in task_addresses.chain(&node.addresses) {
-            let ips = grant.addresses.entry(address.network.clone());
-            ips.or_default().insert(address.ip);
-        }
-    }
-    let viewers = KeptAccess::of(state).viewers(state);
-    Some(WorkerGrants {
-        access,
-        grants,
-        viewers,
-    })
+    Some(grant)
 }
 
 /// The workers' grants, with the indexes that a node needs to apply them.
 #[derive(Debug)]
 pub(crate) struct Restrictions {
-    pub(crate) access: WorkerAccess,
-    pub(crate) workers: Arc<WorkerGrants>,
+    pub(crate) policy: Arc<WorkerPolicy>,
+    grants: Arc<Grants>,
     overlays: BTreeSet<NetworkId>,
     /// The names and aliases of all services, in lower case.
     service_names: BTreeSet<String>,
@@ -59,13 +51,13 @@ pub(crate) struct Restrictions {
 impl Restrictions {
     /// Returns `None` if workers have full access.
     pub(crate) fn of(info: &ClusterInfo) -> Option<Self> {
-        let workers = info.worker_grants.clone()?;
+        let policy = info.worker_policy.clone()?;
         let overlays = info.networks.iter().filter(|item| item.is_overlay());
         let names = info.directory.iter().flat_map(|entry| &entry.names);
         let names = names.flat_map(|(_, names)| names);
         Some(Self {
-            access: workers.access,
-            workers,
+            policy,
+            grants: info.grants.clone(),
             overlays: overlays.map(|network| network.id.clone()).collect(),
             service_names: names.map(|name| name.to_ascii_lowercase()).collect(),
         })
@@ -73,7 +65,7 @@ impl Restrictions {
 
     /// Removes the claims of a worker that the leader has not granted.
     pub(crate) fn filter(&self, node: &NodeId, claims: &mut NodeRouteInfo) {
-        let Some(grant) = self.workers.grants.get(node) else {
+        let Some(grant) = self.grants.get(node) else {
             *claims = NodeRouteInfo::default();
             return;
         };
@@ -94,7 +86,7 @@ impl Restrictions {
 
     /// Returns whether the leader has given a worker a task of `service` and these addresses.
     pub(crate) fn grants(&self, node: &NodeId, service: &ServiceId, addresses: &[Address]) -> bool {
-        self.workers.grants.get(node).is_some_and(|grant| {
+        self.grants.get(node).is_some_and(|grant| {
             grant.services.contains(service)
                 && addresses.iter().all(|it| self.grants_address(grant, it))
         })

@@ -57,6 +57,15 @@ pub(crate) fn measure(report: &mut Report) {
         None,
         Budget::None,
     );
+    let bytes_before = crowd.info_bytes;
+    let scaling = cpu_time_of(|| {
+        crowd.scale("s0", REPLICAS + 1);
+        crowd.advance(20_000);
+    });
+    let what = "engine: one more task, granted before 5,000 nodes, CPU";
+    report.add_time(what, scaling, None, Budget::None);
+    let sent_mb = (crowd.info_bytes - bytes_before) as f64 / 1e6;
+    report.add_row("engine: the same, sent", "MB", sent_mb, None, Budget::None);
     let lost = cpu_time_of(|| {
         crowd.disconnect(9);
         crowd.advance(20_000);

@@ -39,3 +39,33 @@ fn leader_schedules_and_tracks_tasks_on_many_nodes() {
     cluster.advance(20_000);
     assert_eq!(cluster.placed_count(), SERVICES * REPLICAS as usize);
 }
+
+/// Returns the bytes of cluster info that each node gets for one more task, and for one more service.
+fn info_bytes_among(nodes: usize) -> [usize; 2] {
+    let mut cluster = FakeCluster::new();
+    cluster.join(nodes);
+    for number in 0..SERVICES {
+        cluster.create_service(&format!("s{number}"), nodes as u64);
+    }
+    let mut settle = |change: &dyn Fn(&mut FakeCluster)| {
+        let before = cluster.info_bytes;
+        change(&mut cluster);
+        cluster.advance(20_000);
+        cluster.report_all();
+        assert_eq!(cluster.errors(), [""; 0]);
+        (cluster.info_bytes - before) / nodes
+    };
+    settle(&|_| {});
+    [
+        settle(&|cluster| cluster.scale("s0", nodes as u64 + 3)),
+        settle(&|cluster| cluster.create_service("late", 3)),
+    ]
+}
+
+#[test]
+fn a_deploy_costs_each_node_the_same_bytes_among_ten_times_as_many() {
+    let (few, many) = (info_bytes_among(NODES / 10), info_bytes_among(NODES));
+    for (few, many) in few.into_iter().zip(many) {
+        assert!(0 < many && many < 2 * few, "{few} and {many} bytes");
+    }
+}

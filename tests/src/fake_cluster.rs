@@ -19,6 +19,7 @@ const LEADER_GRACE_MS: u64 = 5_000;
 /// A fake worker.
 #[derive(Default)]
 struct FakeWorker {
+    number: usize,
     reports: u64,
     generation: u64,
     info_version: u64,
@@ -26,6 +27,21 @@ struct FakeWorker {
     /// Changes to `seen` that have not been reported yet.
     unreported: BTreeSet<AssignmentId>,
     has_reported: bool,
+    is_connected: bool,
+}
+
+impl FakeWorker {
+    /// Returns a report that tells only which versions the worker has.
+    fn versions(&self, now: Millis) -> Report {
+        Report {
+            number: self.reports,
+            role: NodeRole::Worker,
+            generation: self.generation,
+            bulletin: self.info_version,
+            now,
+            ..Report::default()
+        }
+    }
 }
 
 /// The leader engine and its fake workers.
@@ -35,11 +51,15 @@ pub struct FakeCluster {
     workers: BTreeMap<NodeId, FakeWorker>,
     wake_at: Option<Millis>,
     stored: VecDeque<u64>,
+    /// The workers that have yet to acknowledge new cluster info.
+    informed: BTreeSet<NodeId>,
     tickets: u64,
     /// Error messages of rejected requests.
     errors: Vec<String>,
     /// Number of reports that the leader has acknowledged.
     pub acknowledged: u64,
+    /// Size of all the cluster info that the leader has sent.
+    pub info_bytes: usize,
 }
 
 fn id(number: usize) -> NodeId {
@@ -83,6 +103,8 @@ impl FakeCluster {
             tickets: 0,
             errors: Vec::new(),
             acknowledged: 0,
+            informed: BTreeSet::new(),
+            info_bytes: 0,
         };
         cluster.input(Input::Describe(node_description(0)));
         cluster.request(Request::SwarmInit(Box::new(SwarmInit {
@@ -92,11 +114,6 @@ impl FakeCluster {
                 ca_cert_pem: "authority".into(),
                 ca_key_pem: "secret".into(),
                 ca_digest: "d".repeat(50),
-            },
-            // The figures are the planner's and the dispatcher's, without the workers' grants.
-            spec: ClusterSpec {
-                labels: Labels::from([(WORKER_ACCESS_LABEL.to_owned(), "full".to_owned())]),
-                ..ClusterSpec::default()
             },
             ..SwarmInit::default()
         })));
@@ -119,7 +136,12 @@ impl FakeCluster {
                 availability: Availability::Active,
                 wants: NodeRole::Worker,
             })));
-            self.workers.insert(id(number), FakeWorker::default());
+            let worker = FakeWorker {
+                number,
+                is_connected: true,
+                ..FakeWorker::default()
+            };
+            self.workers.insert(id(number), worker);
             self.receive(TransportEvent::Connected(peer(number)));
             self.report(number);
         }
@@ -136,6 +158,26 @@ impl FakeCluster {
         });
         spec.task_template.container_spec.image = "app".into();
         self.request(Request::ServiceCreate(Box::new(spec)));
+    }
+
+    /// Sets the number of a service's replicas.
+    ///
+    /// # Panics
+    /// If the service does not exist.
+    pub fn scale(&mut self, name: &str, replicas: u64) {
+        let view = self.engine.view();
+        let service = view.state().service_named(name).expect("it exists");
+        let mut spec = service.spec.clone();
+        spec.mode.replicated = Some(ReplicatedService {
+            replicas: Some(replicas),
+        });
+        let request = Request::ServiceUpdate {
+            service: name.into(),
+            version: service.meta.version.index,
+            spec: Box::new(spec),
+            rollback: false,
+        };
+        self.request(request);
     }
 
     /// Sends a report from every worker that has changes. Returns how many reported.
@@ -163,6 +205,9 @@ impl FakeCluster {
 
     /// Disconnects a worker.
     pub fn disconnect(&mut self, number: usize) {
+        if let Some(worker) = self.workers.get_mut(&id(number)) {
+            worker.is_connected = false;
+        }
         self.receive(TransportEvent::Disconnected(id(number)));
     }
 
@@ -238,33 +283,28 @@ impl FakeCluster {
             (id, observed)
         });
         let report = Report {
-            number: worker.reports,
             is_whole: is_full,
             description: is_full.then(|| node_description(number)),
-            role: NodeRole::Worker,
-            generation: worker.generation,
-            bulletin: worker.info_version,
             seen: observed.collect(),
-            now: self.now,
-            loads: Vec::new(),
+            ..worker.versions(self.now)
         };
-        let message = Message::Report {
-            report: Box::new(report),
-            storage: None,
-        };
-        let from = peer(number);
-        self.receive(TransportEvent::Received { from, message });
+        self.input(report_input(number, report));
     }
 
     fn input(&mut self, input: Input) {
-        let effects = self.engine.handle(self.now, WallTime(1), input);
-        self.apply_effects(effects);
-        while let Some(number) = self.stored.pop_front() {
-            let effects = self
-                .engine
-                .handle(self.now, WallTime(1), Input::Stored(number));
+        let mut next = Some(input);
+        while let Some(input) = next {
+            let effects = self.engine.handle(self.now, WallTime(1), input);
             self.apply_effects(effects);
+            next = self.stored.pop_front().map(Input::Stored);
+            next = next.or_else(|| self.next_acknowledgement());
         }
+    }
+
+    fn next_acknowledgement(&mut self) -> Option<Input> {
+        let worker = self.workers.get_mut(&self.informed.pop_first()?)?;
+        worker.reports += 1;
+        Some(report_input(worker.number, worker.versions(self.now)))
     }
 
     fn apply_effects(&mut self, effects: Effects) {
@@ -276,11 +316,19 @@ impl FakeCluster {
         let errors = errors.filter_map(|(_, response)| response.err());
         self.errors.extend(errors.map(|item| item.to_string()));
         for (to, message) in effects.sends {
-            let Some(worker) = self.workers.get_mut(&to.node) else {
+            let Some(worker) = self.workers.get_mut(&to.node).filter(|it| it.is_connected) else {
                 continue;
             };
+            if matches!(
+                message,
+                Message::ClusterInfo { .. } | Message::InfoChanges(_)
+            ) {
+                self.info_bytes += message.to_bytes().len();
+                self.informed.insert(to.node);
+            }
             match message {
                 Message::ClusterInfo { info, .. } => worker.info_version = info.version,
+                Message::InfoChanges(changes) => worker.info_version = changes.version,
                 Message::Reported(ReportAck {
                     wants_whole: wants_full,
                     ..
@@ -308,6 +356,15 @@ impl Default for FakeCluster {
     fn default() -> Self {
         Self::new()
     }
+}
+
+fn report_input(number: usize, report: Report) -> Input {
+    let message = Message::Report {
+        report: Box::new(report),
+        storage: None,
+    };
+    let from = peer(number);
+    Input::Heard(TransportEvent::Received { from, message })
 }
 
 fn peer(number: usize) -> Peer {

@@ -2,11 +2,10 @@
 //! workers' grants, so they are the last entry of the autoscaled services.
 
 use super::{decode, encode, split};
-use crate::wire::{ClusterInfo, DirectoryEntry, ManagerEntry, WorkerGrants};
+use crate::wire::{ClusterInfo, DirectoryEntry, Grants, ManagerEntry, WorkerPolicy};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use skep_model::*;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Marks the entry that holds the grants, in base64. No service ID begins with it.
@@ -47,10 +46,11 @@ impl Serialize for ClusterInfo {
             data_path_port,
             ca_crosses_pem,
             measured,
-            worker_grants,
+            worker_policy,
+            grants,
         } = self.clone();
         let mut measured = Arc::unwrap_or_clone(measured);
-        measured.extend(worker_grants.as_deref().map(grants_to_entry));
+        measured.extend(worker_policy.map(|policy| grants_to_entry(&policy, &grants)));
         let layout = Layout {
             term,
             version,
@@ -76,6 +76,7 @@ impl<'de> Deserialize<'de> for ClusterInfo {
         let mut layout = Layout::deserialize(deserializer)?;
         let holds_grants = |entry: &mut ServiceId| entry.as_str().starts_with(GRANTS_PREFIX);
         let entry = layout.measured.pop_if(holds_grants);
+        let (policy, grants) = entry.as_ref().map(grants_from_entry).unzip();
         Ok(Self {
             term: layout.term,
             version: layout.version,
@@ -91,32 +92,30 @@ impl<'de> Deserialize<'de> for ClusterInfo {
             data_path_port: layout.data_path_port,
             ca_crosses_pem: layout.ca_crosses_pem,
             measured: Arc::new(layout.measured),
-            worker_grants: entry.as_ref().map(grants_from_entry).map(Arc::new),
+            worker_policy: policy.map(Arc::new),
+            grants: Arc::new(grants.unwrap_or_default()),
         })
     }
 }
 
-fn grants_to_entry(grants: &WorkerGrants) -> ServiceId {
-    let mut bytes = encode(&(grants.access, &grants.grants));
+fn grants_to_entry(policy: &WorkerPolicy, grants: &Grants) -> ServiceId {
+    let mut bytes = encode(&(policy.access, grants));
     // 0.5.0 ignores what follows the grants.
-    if !grants.viewers.is_empty() {
-        bytes.extend(encode(&grants.viewers));
+    if !policy.viewers.is_empty() {
+        bytes.extend(encode(&policy.viewers));
     }
     let text = BASE64_STANDARD.encode(bytes);
     ServiceId(format!("{GRANTS_PREFIX}{text}"))
 }
 
 /// An entry that cannot be read grants nothing, because the leader has meant to restrict workers.
-fn grants_from_entry(entry: &ServiceId) -> WorkerGrants {
+fn grants_from_entry(entry: &ServiceId) -> (WorkerPolicy, Grants) {
     let bytes = BASE64_STANDARD.decode(entry.as_str().trim_prefix(GRANTS_PREFIX));
     let bytes = bytes.unwrap_or_default();
-    let nothing = ((WorkerAccess::None, BTreeMap::new()), &[][..]);
+    let nothing = ((WorkerAccess::None, Grants::new()), &[][..]);
     let ((access, grants), rest) = split(&bytes).unwrap_or(nothing);
-    WorkerGrants {
-        access,
-        grants,
-        viewers: decode(rest).unwrap_or_default(),
-    }
+    let viewers = decode(rest).unwrap_or_default();
+    (WorkerPolicy { access, viewers }, grants)
 }
 
 #[cfg(test)]
@@ -127,9 +126,9 @@ mod tests {
     fn the_grants_follow_the_autoscaled_services() {
         let info = ClusterInfo {
             measured: Arc::new(vec!["web".into()]),
-            worker_grants: Some(Arc::new(WorkerGrants {
+            grants: Arc::new([("w".into(), Arc::default())].into()),
+            worker_policy: Some(Arc::new(WorkerPolicy {
                 access: WorkerAccess::Read,
-                grants: BTreeMap::new(),
                 viewers: ["w".into()].into(),
             })),
             ..ClusterInfo::default()
@@ -142,6 +141,6 @@ mod tests {
         layout.measured[1] = "restrictions:?".into();
         let damaged: ClusterInfo = decode(&encode(&layout)).unwrap();
         assert_eq!(*damaged.measured, ["web".into()]);
-        assert_eq!(damaged.worker_grants.unwrap().access, WorkerAccess::None);
+        assert_eq!(damaged.worker_policy.unwrap().access, WorkerAccess::None);
     }
 }

@@ -2,7 +2,7 @@
 //! reader ignores what follows the fields that it knows, and skips a kind that it does not know.
 
 use super::{decode, encode, split};
-use crate::wire::{Assign, ClusterInfo, Message, Report, ReportAck, VERSION};
+use crate::wire::{Assign, ClusterInfo, InfoChanges, Message, Report, ReportAck, VERSION};
 use serde::ser::Error as _;
 use serde::{Deserialize, Serialize, Serializer};
 use skep_model::*;
@@ -21,6 +21,7 @@ enum Head {
     Report(Box<Report>),
     Reported(ReportAck),
     Leaving,
+    InfoChanges(Box<InfoChanges>),
     #[cfg(feature = "next")]
     Next(String),
 }
@@ -33,10 +34,11 @@ const CLUSTER_INFO: u32 = 3;
 const REPORT: u32 = 4;
 const REPORTED: u32 = 5;
 const LEAVING: u32 = 6;
+const INFO_CHANGES: u32 = 7;
 #[cfg(feature = "next")]
-const NEXT: u32 = 7;
+const NEXT: u32 = 8;
 /// Number of kinds that this version knows.
-const KINDS: u32 = if cfg!(feature = "next") { 8 } else { 7 };
+const KINDS: u32 = if cfg!(feature = "next") { 9 } else { 8 };
 /// The first byte of a frame that only fills a packet. No message gets this kind, so every version
 /// skips it.
 pub const PADDING_KIND: u8 = 127;
@@ -92,6 +94,7 @@ impl Message {
             },
             Head::Reported(ack) => Self::Reported(ack),
             Head::Leaving => Self::Leaving,
+            Head::InfoChanges(changes) => Self::InfoChanges(changes),
             #[cfg(feature = "next")]
             Head::Next(text) => Self::Next(text),
         })
@@ -131,6 +134,7 @@ impl Serialize for Message {
             }
             Self::Reported(ack) => (REPORTED, ack).serialize(serializer),
             Self::Leaving => LEAVING.serialize(serializer),
+            Self::InfoChanges(changes) => (INFO_CHANGES, changes).serialize(serializer),
             #[cfg(feature = "next")]
             Self::Next(text) => (NEXT, text).serialize(serializer),
         }
@@ -169,11 +173,12 @@ mod tests {
 
     #[test]
     fn ignores_trailing_fields_and_reports_unknown_message_kinds() {
-        let mut bytes = Message::Leaving.to_bytes();
+        let last = Message::InfoChanges(Box::default());
+        let mut bytes = last.to_bytes();
         assert_eq!(u32::from(bytes[0]) + 1, KINDS, "the last kind");
         bytes.extend([1, 2, 3]);
-        assert_eq!(Message::read(&bytes), Ok(Message::Leaving));
-        assert_eq!(Message::read(&[7, 1, 2]), Err(DecodeError::Unknown(7)));
+        assert_eq!(Message::read(&bytes), Ok(last));
+        assert_eq!(Message::read(&[8, 1, 2]), Err(DecodeError::Unknown(8)));
         let error = Message::read(&[200, 1]).unwrap_err();
         assert_eq!(error, DecodeError::Unknown(200));
         assert!(error.to_string().contains("kind 200"));
@@ -223,6 +228,7 @@ mod compat {
     fn reads_format_1() {
         skep_compat::postcard::<Head>("wire-message");
         skep_compat::postcard::<crate::wire::StreamKind>("stream-kind");
+        skep_compat::postcard::<InfoChanges>("info-changes");
     }
 
     #[test]

@@ -6,9 +6,11 @@
 //! log driver gets the cluster's current default; nodes ignore changes to tasks that they already
 //! have.
 
-use crate::access::worker_grants;
+use crate::access::worker_policy;
 use crate::catalog::listing;
 use crate::limits::{NODE_SPEC_BYTES_MAX, estimated_size};
+use crate::state::kept_access::KeptAccess;
+use crate::state::records::Record as _;
 use crate::state::{Change, State};
 use crate::wire::{ClusterInfo, Contact, DirectoryEntry, ManagerEntry};
 use skep_model::dirty_nodes::DirtyNodes;
@@ -149,7 +151,7 @@ fn group_resources(claims: &[GenericResource]) -> BTreeMap<String, Vec<String>> 
 }
 
 /// Builds the cluster information that all nodes need, at the current state version. The sender
-/// fills in the term and the recipient's role and addresses.
+/// fills in the term, the grants, and the recipient's role and addresses.
 pub(crate) fn cluster_info(state: &State) -> ClusterInfo {
     let Some(cluster) = state.cluster() else {
         return ClusterInfo::default();
@@ -172,7 +174,8 @@ pub(crate) fn cluster_info(state: &State) -> ClusterInfo {
         data_path_port: cluster.data_path_port,
         ca_crosses_pem: cluster.ca_crosses_pem.clone(),
         measured: Arc::new(measured.collect()),
-        worker_grants: worker_grants(state).map(Arc::new),
+        worker_policy: worker_policy(state).map(Arc::new),
+        grants: Arc::default(),
     }
 }
 
@@ -252,12 +255,9 @@ impl AffectedNodes {
     /// Adds the effects of `change`. `state` is the state before it is applied.
     pub(crate) fn add_change(&mut self, state: &State, change: &Change) {
         self.listing = self.listing || listing::is_affected_by(state, change);
-        // Under restricted access, the cluster info also lists each node's tasks.
-        self.directory = self.directory
-            || state.restricts_workers()
-                && (matches!(change, Change::PutNode(_)) || crate::access::has_workers(state));
         let record = state.record_change(change);
-        self.cluster_info |= record.is_some_and(|record| record.kind.is_sent_to_nodes);
+        self.cluster_info |= record
+            .is_some_and(|record| record.kind.is_sent_to_nodes || record.kind == KeptAccess::KIND);
         match change {
             Change::PutAssignment(assignment) => {
                 self.add_node_of(state, &assignment.id);

@@ -161,6 +161,11 @@ impl Dispatcher {
         }
     }
 
+    /// Returns the version of the cluster info that a node has reported, unless it has none.
+    pub(crate) fn acked_info(&self, node: &NodeId) -> Option<u64> {
+        Some(self.nodes.get(node)?.info.acked).filter(|version| *version > 0)
+    }
+
     /// Schedules a resend after a new connection to `node`, because messages in flight may be lost.
     pub(crate) fn on_connected(&mut self, node: &NodeId) {
         if let Some(state) = self.nodes.get_mut(node) {

@@ -2,3 +2,4 @@
 
 pub(crate) mod assignments;
 pub(crate) mod delivery;
+pub(crate) mod shared_info;

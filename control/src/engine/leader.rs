@@ -7,13 +7,15 @@
 use super::*;
 use crate::catalog::listing;
 use crate::clock_skew::Skew;
-use crate::dispatcher::assignments::{AffectedNodes, assignments, cluster_info};
+use crate::dispatcher::assignments::{AffectedNodes, assignments};
 use crate::dispatcher::delivery::{Dispatcher, PendingUpdates};
+use crate::dispatcher::shared_info::SharedInfo;
 use crate::gossip::Record;
 use crate::outages::OutageEnd;
 use crate::plan::{LivenessTracker, NodeLiveness as Planned, Planner};
 use crate::wire::{Assign, ClusterInfo, Report, ReportAck};
 use crate::worker::reporter::is_superseded;
+use skep_units::Version;
 use std::sync::Arc;
 
 /// The leader's in-memory state, which is not replicated.
@@ -47,11 +49,8 @@ pub(super) struct LeaderState {
     plan_after: Millis,
     /// Managers that have announced that they are leaving.
     pub(super) leaving: BTreeSet<NodeId>,
-    /// The cluster info that all nodes share, without the term. `node_info` holds every node's
-    /// own role and addresses.
-    shared_info: ClusterInfo,
-    /// The records that are sent with `shared_info`.
-    shared_records: NodeRecords,
+    shared_info: SharedInfo,
+    /// Each node's own role and addresses, as last sent.
     node_info: BTreeMap<NodeId, (NodeRole, Vec<Address>)>,
     /// The directory in `shared_info` lacks changes of services or networks.
     is_directory_stale: bool,
@@ -123,30 +122,45 @@ impl ReportLimiter {
 }
 
 impl LeaderState {
-    fn rebuild_cluster_info(&mut self, now: Millis, state: &State) {
-        let mut shared = cluster_info(state);
-        let entries = shared.directory.len() + shared.networks.len();
-        let pause_ms = (entries.saturating_sub(UNBATCHED_ENTRIES) / ENTRIES_PER_PAUSE_MS) as u64;
-        self.directory_throttled_until = now.plus(pause_ms.min(DIRECTORY_PAUSE_MS_MAX));
-        self.is_directory_stale = false;
-        shared.version = self.shared_info.version;
-        let records = crate::floating::Plan::of(state).add_to(state.records_for_nodes());
-        if shared != self.shared_info || records != self.shared_records {
-            self.shared_records = records;
-            shared.version = state.version();
-            self.dispatcher.queue_all(shared.version, false);
-            self.shared_info = shared;
+    /// Updates the grants of the `regranted` nodes, and the rest of the cluster info if `rebuilds` is
+    /// set. Returns true if anything has changed.
+    fn update_shared_info(
+        &mut self,
+        now: Millis,
+        state: &State,
+        regranted: &DirtyNodes,
+        rebuilds: bool,
+    ) -> bool {
+        let has_changed = self.shared_info.update(state, regranted, rebuilds);
+        if rebuilds {
+            let batched = self
+                .shared_info
+                .entry_count()
+                .saturating_sub(UNBATCHED_ENTRIES);
+            let pause_ms = (batched / ENTRIES_PER_PAUSE_MS) as u64;
+            self.directory_throttled_until = now.plus(pause_ms.min(DIRECTORY_PAUSE_MS_MAX));
+            self.is_directory_stale = false;
         }
+        if has_changed {
+            self.dispatcher.queue_all(state.version(), false);
+        }
+        has_changed
     }
 
-    /// Returns the cluster info with the role and addresses of `node`.
-    fn info_for(&self, node: &NodeId) -> ClusterInfo {
-        let (role, addresses) = self.node_info.get(node).cloned().unwrap_or_default();
-        ClusterInfo {
-            term: self.term,
-            role,
-            addresses,
-            ..self.shared_info.clone()
+    /// Returns the message that brings the cluster info of `node` up to date.
+    fn info_message(&self, node: &Node) -> Message {
+        // 0.5.0 would skip the changes.
+        let description = self.descriptions.get(&node.id);
+        let version = description.and_then(|it| Version::parse(&it.engine.engine_version));
+        match self.dispatcher.acked_info(&node.id) {
+            Some(since) if version != Some(Version::FLOOR) => {
+                let changes = self.shared_info.changes(self.term, node, since);
+                Message::InfoChanges(Box::new(changes))
+            }
+            _ => Message::ClusterInfo {
+                info: Box::new(self.shared_info.whole(self.term, node)),
+                records: self.shared_info.records().clone(),
+            },
         }
     }
 
@@ -366,12 +380,14 @@ impl Engine {
             }
         }
         leader.is_directory_stale |= affected.directory;
-        // A node must know a service and its networks before it gets a task.
-        let is_urgent = affected.all || !affected.nodes.is_empty();
+        // A node must know a service and its networks before it gets a task. And one version of the
+        // cluster info must not be sent with two directories.
+        let is_urgent =
+            affected.all || !affected.nodes.is_empty() || !affected.node_records.is_empty();
         let is_due = is_urgent || leader.directory_throttled_until <= at.now;
         let rebuilds = affected.cluster_info || (leader.is_directory_stale && is_due);
-        if rebuilds || !affected.node_records.is_empty() {
-            self.update_cluster_info(at.now, &own, &affected.node_records, rebuilds);
+        if rebuilds || is_urgent {
+            self.update_cluster_info(at.now, &own, affected, rebuilds);
         }
         if affected.all || affected.nodes.contains(&own) {
             self.worker.assign(at, assignments(&self.state, &own));
@@ -379,15 +395,16 @@ impl Engine {
         }
     }
 
-    /// Updates the shared cluster info if `rebuilds` is set, and the role and addresses of the
-    /// `dirty` nodes.
+    /// Updates the shared cluster info if `rebuilds` is set, and the grants, roles and addresses of the
+    /// `affected` nodes.
     fn update_cluster_info(
         &mut self,
         now: Millis,
         own: &NodeId,
-        dirty: &DirtyNodes,
+        affected: &AffectedNodes,
         rebuilds: bool,
     ) {
+        let dirty = &affected.node_records;
         let state = &self.state;
         let Some(manager) = &mut self.manager else {
             return;
@@ -427,16 +444,18 @@ impl Engine {
         leader
             .leaving
             .retain(|id| state.node(id).is_some_and(|it| it.raft_id.is_some()));
-        if rebuilds {
-            leader.rebuild_cluster_info(now, state);
-        }
+        let mut regranted = dirty.clone();
+        regranted.nodes.extend(affected.nodes.iter().cloned());
+        let has_changed = leader.update_shared_info(now, state, &regranted, rebuilds);
         if has_others {
             // The changed nodes acknowledge this version. The others need no update.
-            leader.shared_info.version = version;
+            leader.shared_info.advance(state);
         }
-        if rebuilds || dirty.nodes.contains(own) {
-            let own_info = leader.info_for(own);
-            let records = leader.shared_records.clone();
+        if let Some(node) = state.node(own)
+            && (rebuilds || has_changed || dirty.nodes.contains(own))
+        {
+            let own_info = leader.shared_info.whole(leader.term, node);
+            let records = leader.shared_info.records().clone();
             self.set_node_records(records);
             // A single node restarts from the cluster state. Persist cluster info when there are
             // other nodes, so that the node log shows this if the cluster state is damaged.
@@ -468,17 +487,7 @@ impl Engine {
         // Send cluster info before the assignments, so that the node knows the networks before the
         // tasks that use them.
         if pending.info {
-            let info = ClusterInfo {
-                term: leader.term,
-                role: node.certified_role(),
-                addresses: node.addresses.clone(),
-                ..leader.shared_info.clone()
-            };
-            let message = Message::ClusterInfo {
-                info: Box::new(info),
-                records: leader.shared_records.clone(),
-            };
-            self.send(&node.id, message, effects);
+            self.send(&node.id, leader.info_message(node), effects);
         }
         if pending.assignment {
             let assign = Assign {

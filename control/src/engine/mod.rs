@@ -484,6 +484,7 @@ impl Engine {
             self.routes_due(),
             self.floating.due(),
             self.waiting.info_write_due,
+            self.waiting.grants_write_due,
             self.gossip.as_ref().and_then(Gossip::due),
         ];
         all.into_iter().flatten().min()

@@ -5,7 +5,7 @@
 //! cluster's sole manager, which may restart from an old disk image.
 
 use super::*;
-use crate::wire::{Assign, ClusterInfo, ReportAck};
+use crate::wire::{Assign, ClusterInfo, InfoChanges, ReportAck};
 use crate::worker::reporter::ReportInput;
 
 /// Time without any leader message after which the sole manager is accepted in an earlier term, in
@@ -16,6 +16,10 @@ const LEADER_SILENCE_MS: u64 = 30_000;
 /// changed, in milliseconds. Every change of hundreds of services goes to thousands of nodes, and
 /// SD cards wear out.
 const WRITE_DELAY_MS: u64 = 600_000;
+/// How long writing new grants is deferred for each worker, up to [`WRITE_DELAY_MS`]. A node that
+/// boots without a leader ignores the tasks that its grants lack, so a small swarm writes them soon.
+/// A large one has more to write, and so writes the same bytes in an hour.
+const GRANT_WRITE_DELAY_MS: u64 = 1_000;
 
 /// The last leader known to this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -136,7 +140,10 @@ impl Engine {
         }
         let is_from_leader = matches!(
             message,
-            Message::Assign(_) | Message::ClusterInfo { .. } | Message::Reported(_)
+            Message::Assign(_)
+                | Message::ClusterInfo { .. }
+                | Message::InfoChanges(_)
+                | Message::Reported(_)
         );
         if is_from_leader && !self.authorize_leader(at.now, &from.node) {
             log::debug!(
@@ -161,6 +168,7 @@ impl Engine {
                     self.apply_cluster_info(at.now, *info, true);
                 }
             }
+            Message::InfoChanges(changes) => self.handle_info_changes(at.now, &from.node, *changes),
             Message::Reported(ack) => self.handle_report_ack(at, &from.node, ack),
             Message::Report { report, storage } => self.handle_report(at, &from, *report, storage),
             Message::Leaving => self.handle_leaving(at.now, &from.node),
@@ -222,6 +230,25 @@ impl Engine {
         })
     }
 
+    fn handle_info_changes(&mut self, now: Millis, from: &NodeId, changes: InfoChanges) {
+        if !self.accept_leader(now, changes.term, from) {
+            return;
+        }
+        // The node log has no records, so changes never apply to what was read from it.
+        let info = self
+            .cluster_info
+            .as_ref()
+            .filter(|_| self.has_leader_update);
+        match info.and_then(|info| changes.apply(info, &self.node_records)) {
+            Some((info, records)) => {
+                self.set_node_records(records);
+                self.apply_cluster_info(now, info, true);
+            }
+            // The next report tells the leader which version this node has.
+            None => self.reporter.mark_versions(),
+        }
+    }
+
     fn handle_assignments(&mut self, at: Moment, from: NodeId, assign: Assign) {
         let is_mine = self.node.as_ref() == Some(&assign.set.node);
         if is_mine && self.accept_leader(at.now, assign.term, &from) {
@@ -241,7 +268,18 @@ impl Engine {
     ) {
         self.reporter.mark_versions();
         let before = self.cluster_info.as_ref();
-        let is_same = before.is_some_and(|before| before.says_the_same(&cluster_info));
+        let is_same = before.is_some_and(|before| before.differs_only_in_grants(&cluster_info));
+        let regranted = before
+            .iter()
+            .flat_map(|before| before.regranted(&cluster_info));
+        let regranted: Vec<NodeId> = regranted.cloned().collect();
+        let has_new_grants = !regranted.is_empty();
+        self.stale_routes.nodes.extend(regranted);
+        if has_new_grants && should_persist {
+            let delay_ms = cluster_info.grants.len() as u64 * GRANT_WRITE_DELAY_MS;
+            let due = now.plus(delay_ms.min(WRITE_DELAY_MS));
+            self.waiting.grants_write_due.get_or_insert(due);
+        }
         if !is_same {
             for node in cluster_info.removed.iter() {
                 self.liveness.remove(node);
@@ -264,10 +302,10 @@ impl Engine {
             *waiting = waiting.iter().copied().chain([due]).min();
         }
         self.cluster_info = Some(cluster_info);
+        if (!is_same || has_new_grants) && self.update_restrictions() && should_persist {
+            self.waiting.info_write_due = Some(now);
+        }
         if !is_same {
-            if self.update_restrictions() && should_persist {
-                self.waiting.info_write_due = Some(now);
-            }
             self.announce_to_managers(now);
         }
     }
@@ -276,10 +314,12 @@ impl Engine {
     /// that no task is persisted without its networks.
     pub(super) fn persist_cluster_info(&mut self, now: Millis) {
         let due = self.waiting.info_write_due;
-        if due.is_none_or(|due| due > now && !self.node_log.is_ready()) {
+        let is_due = due.is_some_and(|due| due <= now || self.node_log.is_ready());
+        if !is_due && self.waiting.grants_write_due.is_none_or(|due| due > now) {
             return;
         }
         self.waiting.info_write_due = None;
+        self.waiting.grants_write_due = None;
         if let Some(info) = &self.cluster_info {
             let record = NodeRecord::Bulletin(info.clone());
             self.node_log.push([record]);

@@ -29,6 +29,8 @@ pub(super) struct DeferredWork {
     pub(super) unpersisted_exits: BTreeMap<AssignmentId, u64>,
     /// The deadline for persisting the cluster info. `None` if no write is needed.
     pub(super) info_write_due: Option<Millis>,
+    /// The same if only the grants have changed, which no task of this node needs.
+    pub(super) grants_write_due: Option<Millis>,
     /// The deadline until which routes wait for other nodes. `None` if they do not wait.
     pub(super) peer_wait_until: Option<Millis>,
 }
@@ -48,6 +50,7 @@ impl DeferredWork {
     /// others.
     pub(super) fn expedite(&mut self, now: Millis) {
         self.info_write_due = self.info_write_due.map(|due| due.min(now));
+        self.grants_write_due = self.grants_write_due.map(|due| due.min(now));
     }
 
     /// Returns true if a step to prepare, start or stop a task is queued.

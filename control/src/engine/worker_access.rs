@@ -66,7 +66,7 @@ impl Engine {
 
     /// Takes the restrictions from the cluster info. Returns whether any node's access changed.
     pub(super) fn update_restrictions(&mut self) -> bool {
-        let access = |it: &Restrictions| (it.access, it.workers.viewers.clone());
+        let access = |it: &Restrictions| it.policy.clone();
         let before = self.restrictions.as_ref().map(access);
         self.restrictions = self.cluster_info.as_deref().and_then(Restrictions::of);
         self.restrict_gossip();

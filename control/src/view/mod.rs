@@ -280,14 +280,16 @@ impl<'a> View<'a> {
     }
     /// Returns what workers may do in this swarm, on workers too.
     pub fn worker_access(&self) -> WorkerAccess {
-        let sent = self.restrictions.map_or(WorkerAccess::Full, |it| it.access);
+        let sent = self
+            .restrictions
+            .map_or(WorkerAccess::Full, |it| it.policy.access);
         self.cluster()
             .map_or(sent, |it| it.worker_access().min(sent))
     }
     /// Returns true if a service on this restricted worker keeps its view of the other nodes.
     pub fn keeps_view(&self, worker: &NodeId) -> bool {
         match self.restrictions {
-            Some(restrictions) => restrictions.workers.viewers.contains(worker),
+            Some(restrictions) => restrictions.policy.viewers.contains(worker),
             // A manager may apply the change that closes the fleet before it gets the cluster info.
             None => {
                 let kept = crate::state::kept_access::KeptAccess::of(self.state);

@@ -11,11 +11,13 @@
 //! of a message.
 
 mod body;
+mod cluster_info;
 pub mod overlay_frames;
 mod restrictions;
 
 pub use body::{Body, Condition, Endpoint, IMAGES_MAX, Images, Load};
-pub use restrictions::{Grant, WorkerGrants};
+pub use cluster_info::{ClusterInfo, DirectoryEntry, InfoChanges, ManagerEntry};
+pub use restrictions::{Grant, Grants, WorkerPolicy};
 use serde::{Deserialize, Serialize};
 pub use skep_model::Contact;
 use skep_model::*;
@@ -188,6 +190,7 @@ pub enum Message {
     /// Node → leader: the sender is leaving the cluster, or its agent is stopping permanently. The
     /// leader should not wait for it.
     Leaving,
+    InfoChanges(Box<InfoChanges>),
     /// Test-only message that older versions cannot read.
     #[cfg(feature = "next")]
     Next(String),
@@ -215,6 +218,7 @@ impl Message {
             },
             Self::Assign(_)
             | Self::ClusterInfo { .. }
+            | Self::InfoChanges(_)
             | Self::Report { .. }
             | Self::Reported(_)
             | Self::Leaving => Channel::Control,
@@ -226,9 +230,11 @@ impl Message {
     /// Returns true if a node with this role may send the message.
     pub fn may_send(&self, role: NodeRole) -> bool {
         match self {
-            Self::Consensus(_) | Self::Assign(_) | Self::ClusterInfo { .. } | Self::Reported(_) => {
-                role == NodeRole::Manager
-            }
+            Self::Consensus(_)
+            | Self::Assign(_)
+            | Self::ClusterInfo { .. }
+            | Self::InfoChanges(_)
+            | Self::Reported(_) => role == NodeRole::Manager,
             Self::Gossip(_) | Self::Report { .. } | Self::Leaving => true,
             #[cfg(feature = "next")]
             Self::Next(_) => true,
@@ -242,114 +248,6 @@ pub struct Assign {
     /// The leader's Raft term. The higher term wins.
     pub term: u64,
     pub set: AssignmentSet,
-}
-
-/// Leader → node: the cluster information that every node needs, regardless of its tasks. Always
-/// sent in full. Large fields are shared between the copies for all nodes.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ClusterInfo {
-    pub term: u64,
-    /// The log index at which it was built. A node rejects an older one.
-    pub version: u64,
-    pub cluster: ClusterId,
-    /// The recipient's desired role.
-    pub role: NodeRole,
-    pub managers: Vec<ManagerEntry>,
-    /// Removed nodes, with which no node may communicate.
-    pub removed: Arc<Vec<NodeId>>,
-    /// The cluster's CA certificates, PEM. There is more than one during a rotation.
-    pub ca_certs_pem: Vec<String>,
-    /// The swarm-scoped networks, sorted by id.
-    pub networks: Arc<Vec<Network>>,
-    /// The services' published ports and DNS names, sorted by service id.
-    pub directory: Arc<Vec<DirectoryEntry>>,
-    /// The recipient's own addresses on cluster networks.
-    pub addresses: Vec<Address>,
-    /// The attachments of all nodes' standalone containers to cluster networks.
-    pub attachments: Arc<Vec<Attachment>>,
-    /// The UDP port of the tunnels between nodes.
-    pub data_path_port: u32,
-    /// As [`Cluster::ca_crosses_pem`](skep_model::Cluster). The recipient presents them with its
-    /// own certificate.
-    pub ca_crosses_pem: Vec<String>,
-    /// Autoscaled services, for which nodes report task usage.
-    pub measured: Arc<Vec<ServiceId>>,
-    /// `None` if workers have full access.
-    pub worker_grants: Option<Arc<WorkerGrants>>,
-}
-
-impl ClusterInfo {
-    /// Returns true if `other` differs at most in its term and version.
-    pub fn says_the_same(&self, other: &Self) -> bool {
-        let Self {
-            term: _,
-            version: _,
-            cluster,
-            role,
-            managers,
-            removed,
-            ca_certs_pem,
-            networks,
-            directory,
-            addresses,
-            attachments,
-            data_path_port,
-            ca_crosses_pem,
-            measured,
-            worker_grants,
-        } = self;
-        *cluster == other.cluster
-            && *role == other.role
-            && *managers == other.managers
-            && *removed == other.removed
-            && *ca_certs_pem == other.ca_certs_pem
-            && *networks == other.networks
-            && *directory == other.directory
-            && *addresses == other.addresses
-            && *attachments == other.attachments
-            && *data_path_port == other.data_path_port
-            && *ca_crosses_pem == other.ca_crosses_pem
-            && *measured == other.measured
-            && *worker_grants == other.worker_grants
-    }
-
-    /// Returns true if `other` differs at most in services and networks. A node without tasks of
-    /// those can wait for such an update.
-    pub fn differs_in_services(&self, other: &Self) -> bool {
-        let patched = Self {
-            networks: other.networks.clone(),
-            directory: other.directory.clone(),
-            measured: other.measured.clone(),
-            worker_grants: other.worker_grants.clone(),
-            ..self.clone()
-        };
-        patched.says_the_same(other)
-    }
-}
-
-/// A manager as every node knows it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ManagerEntry {
-    pub contact: Contact,
-    /// The manager's Raft member id.
-    pub raft_id: u64,
-}
-
-/// The service information that every node needs for DNS and load balancing.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DirectoryEntry {
-    pub service: ServiceId,
-    pub name: String,
-    /// `dnsrr`: the service has no VIP.
-    pub is_dnsrr: bool,
-    /// Ports of mode `ingress`.
-    pub ports: Vec<PortConfig>,
-    /// The service's DNS names on each network, its own name first.
-    pub names: Vec<(NetworkId, Vec<String>)>,
-    /// One VIP per network and family. Empty for `dnsrr`.
-    pub virtual_ips: Vec<Address>,
-    /// Connections go to tasks on the client's own node, if there are any.
-    pub prefers_local: bool,
 }
 
 /// Node → leader: the node's description and task status. Resent until acknowledged.

@@ -141,7 +141,15 @@ fn the_workers_grants_are_the_last_measured_service() {
     }];
     spec.labels = labels(&[("skep.autoscale.max", "2"), ("skep.autoscale.cpu", "60")]);
     let task = create(&mut leader, spec);
-    let info = leader.info.clone().unwrap();
+    let mut info = leader.info.clone().unwrap();
+    // The sample also grants the manager its address, which no node needs.
+    let view = leader.engine.view();
+    let own = &view.state().node(&id(LEADER)).unwrap().addresses[0];
+    let grant = skep_control::wire::Grant {
+        addresses: [(own.network.clone(), [own.ip].into())].into(),
+        ..Default::default()
+    };
+    std::sync::Arc::make_mut(&mut info.grants).insert(id(LEADER), grant.into());
     // JSON shows the fields of the layout that is sent.
     let layout = serde_json::to_value(&info).unwrap();
     let [measured, entry] = &layout["measured"].as_array().unwrap()[..] else {

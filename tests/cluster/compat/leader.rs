@@ -178,6 +178,10 @@ impl Leader {
         for (_, message) in effects.sends {
             match message {
                 Message::ClusterInfo { info, .. } => self.info = Some(info),
+                Message::InfoChanges(changes) => {
+                    let after = changes.apply(self.info.as_ref().unwrap(), &Default::default());
+                    self.info = Some(Box::new(after.unwrap().0));
+                }
                 Message::Assign(assign) => self.generation = assign.set.generation,
                 _ => {}
             }

@@ -274,7 +274,7 @@ impl Cluster {
     }
 
     pub(crate) fn init_swarm(&mut self) {
-        let mut init = SwarmInit {
+        let init = SwarmInit {
             advertise_addr: self.nodes[0].addr().to_string(),
             founding: BootstrapCa {
                 node: id(0),
@@ -284,9 +284,6 @@ impl Cluster {
             },
             ..SwarmInit::default()
         };
-        // The scenarios that are about restricted workers restrict them.
-        let labels = &mut init.spec.labels;
-        labels.insert(WORKER_ACCESS_LABEL.into(), "full".into());
         let subject = Subject::Node(0, Some(Availability::Active));
         let response = self.request(0, Request::SwarmInit(Box::new(init)), subject);
         assert!(response.is_some(), "swarm init succeeds");

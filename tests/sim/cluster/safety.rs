@@ -59,6 +59,7 @@ impl Checks {
         let term = match message {
             Message::Assign(assign) => assign.term,
             Message::ClusterInfo { info, .. } => info.term,
+            Message::InfoChanges(changes) => changes.term,
             _ => return,
         };
         self.record_leader(n, term);

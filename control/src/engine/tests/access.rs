@@ -4,17 +4,6 @@ use super::net::{SimNetwork, addr, id};
 use super::*;
 use crate::wire::Assign;
 
-fn swarm_with(access: WorkerAccess, managers: usize, workers: usize) -> SimNetwork {
-    let mut net = SimNetwork::cluster(managers, workers);
-    let leader = net.leader();
-    let cluster = net.node(leader).engine.view().cluster().unwrap().clone();
-    let label = (WORKER_ACCESS_LABEL.to_owned(), access.as_str().to_owned());
-    net.request(swarm_update(&cluster, |spec| spec.labels.extend([label])))
-        .unwrap();
-    net.run(2_000);
-    net
-}
-
 /// Creates a published service whose only task runs on a manager.
 fn create_bank(net: &mut SimNetwork) {
     net.create_with("bank", 1, |spec| {
@@ -33,7 +22,7 @@ fn create_bank(net: &mut SimNetwork) {
 #[test]
 fn a_worker_can_hijack_the_traffic_of_other_tasks_only_with_full_access() {
     for access in [WorkerAccess::Full, WorkerAccess::Read, WorkerAccess::None] {
-        let mut net = swarm_with(access, 1, 2);
+        let mut net = SimNetwork::with_access(access, 1, 2);
         create_bank(&mut net);
         let gossip = net.node(1).engine.gossip.as_ref().unwrap();
         let stolen = gossip.record(&id(1)).unwrap().body().endpoints;
@@ -81,7 +70,7 @@ fn a_demoted_manager_is_obeyed_only_with_full_access() {
         (WorkerAccess::Read, 1),
         (WorkerAccess::None, 1),
     ] {
-        let mut net = swarm_with(access, 3, 1);
+        let mut net = SimNetwork::with_access(access, 3, 1);
         net.create("web", 4);
         net.change_role(3, NodeRole::Worker).unwrap();
         net.run(15_000);
@@ -107,7 +96,7 @@ fn a_demoted_manager_is_obeyed_only_with_full_access() {
 
 #[test]
 fn a_worker_follows_managers_that_were_promoted_while_it_was_off() {
-    let mut net = swarm_with(WorkerAccess::None, 1, 2);
+    let mut net = SimNetwork::with_access(WorkerAccess::None, 1, 2);
     net.power_off(3);
     net.change_role(2, NodeRole::Manager).unwrap();
     net.run(10_000);
@@ -122,7 +111,7 @@ fn a_worker_follows_managers_that_were_promoted_while_it_was_off() {
 
 #[test]
 fn an_update_without_the_label_keeps_the_access() {
-    let mut net = swarm_with(WorkerAccess::Read, 1, 1);
+    let mut net = SimNetwork::with_access(WorkerAccess::Read, 1, 1);
     let cluster = net.node(1).engine.view().cluster().unwrap().clone();
     net.request(swarm_update(&cluster, |spec| spec.labels.clear()))
         .unwrap();

@@ -7,6 +7,7 @@ mod compat;
 mod conditions;
 mod data_restore;
 mod failures;
+mod grants;
 mod join_limits;
 mod log;
 mod log_version;

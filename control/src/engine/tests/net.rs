@@ -78,17 +78,12 @@ fn host_at(addr: SocketAddr) -> NodeId {
 }
 
 impl SimNetwork {
-    /// Returns a cluster of the single node `n1`. As in `cluster`, workers have full access.
+    /// Returns a cluster of the single node `n1`.
     pub(super) fn new() -> Self {
         Self::bootstrap(true)
     }
 
     fn bootstrap(has_gossip: bool) -> Self {
-        let label = (WORKER_ACCESS_LABEL.to_owned(), "full".to_owned());
-        Self::bootstrap_with(has_gossip, Labels::from([label]))
-    }
-
-    fn bootstrap_with(has_gossip: bool, labels: Labels) -> Self {
         let mut net = Self {
             hosts: BTreeMap::new(),
             now: Millis(1000),
@@ -105,10 +100,6 @@ impl SimNetwork {
                 ca_cert_pem: "authority".into(),
                 ca_key_pem: "secret".into(),
                 ca_digest: "d".repeat(50),
-            },
-            spec: ClusterSpec {
-                labels,
-                ..ClusterSpec::default()
             },
             ..SwarmInit::default()
         };
@@ -133,9 +124,19 @@ impl SimNetwork {
         Self::bootstrap(true).join_nodes(managers, workers)
     }
 
-    /// Like `cluster`, after a plain `swarm init`, which restricts the workers.
-    pub(super) fn cluster_with_defaults(managers: usize, workers: usize) -> Self {
-        Self::bootstrap_with(true, Labels::new()).join_nodes(managers, workers)
+    /// Like `cluster`, with this worker access.
+    pub(super) fn with_access(access: WorkerAccess, managers: usize, workers: usize) -> Self {
+        let mut net = Self::new();
+        net.set_access(access);
+        net.join_nodes(managers, workers)
+    }
+
+    pub(super) fn set_access(&mut self, access: WorkerAccess) {
+        let leader = self.leader();
+        let cluster = self.node(leader).engine.view().cluster().unwrap().clone();
+        let label = (WORKER_ACCESS_LABEL.to_owned(), access.as_str().to_owned());
+        let update = swarm_update(&cluster, |spec| spec.labels.extend([label]));
+        self.request(update).unwrap();
     }
 
     /// Like `cluster`, but without gossip, so that connections determine liveness.

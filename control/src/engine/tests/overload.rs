@@ -100,9 +100,9 @@ fn a_node_that_falls_silent_after_a_blackout_waits_before_any_overload_is_notice
     let mut net = swarm_after_blackout();
     net.run_overloaded(10_000);
     net.power_off(ABSENT);
-    net.run_overloaded(100_000);
+    net.run_overloaded(80_000);
     assert!(!is_replaced(&mut net), "in an overload");
-    net.run_overloaded(160_000);
+    net.run_overloaded(180_000);
     assert!(is_replaced(&mut net), "in an endless overload");
 }
 

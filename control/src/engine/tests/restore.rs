@@ -5,6 +5,9 @@ use super::*;
 use crate::request::SwarmRestore;
 use crate::state::{Backup, LogPosition};
 
+/// The time within which restricted workers follow a restored manager, as the manual says.
+const FOLLOW_MS: u64 = 120_000;
+
 pub(super) fn backup_of(node: &TestNode) -> Backup {
     let view = node.engine.view();
     Backup::decode(&Backup::encode(view.state(), view.log_position().term)).unwrap()
@@ -53,11 +56,7 @@ pub(super) fn update_service(
 #[test]
 fn workers_follow_a_restored_manager_and_keep_the_tasks_of_the_backup() {
     for access in [WorkerAccess::Full, WorkerAccess::None] {
-        let mut net = SimNetwork::cluster(3, 2);
-        let cluster = net.node(1).engine.view().cluster().unwrap().clone();
-        let label = (WORKER_ACCESS_LABEL.to_owned(), access.as_str().to_owned());
-        net.request(swarm_update(&cluster, |spec| spec.labels.extend([label])))
-            .unwrap();
+        let mut net = SimNetwork::with_access(access, 3, 2);
         create_on_workers(&mut net, "web", 4);
         let backup = backup_of(net.node(2));
         let tasks = [4, 5].map(|number| net.running_on(number));
@@ -97,7 +96,7 @@ fn tasks_that_were_replaced_after_the_backup_run_again() {
     let newer = net.running_on(2);
     net.power_off(1);
     net.restore(9, restore_on(9, &backup));
-    net.run(5_000);
+    net.run(FOLLOW_MS);
     let tasks = net.running_on(2);
     assert_eq!((tasks.len(), net.running_count("web")), (2, 2));
     assert!(tasks.is_disjoint(&newer));
@@ -108,7 +107,7 @@ fn tasks_that_were_replaced_after_the_backup_run_again() {
 
 #[test]
 fn a_second_restore_of_one_backup_overtakes_the_first() {
-    let mut net = SimNetwork::cluster(1, 1);
+    let mut net = SimNetwork::with_access(WorkerAccess::Full, 1, 1);
     let backup = backup_of(net.node(1));
     let mut lost = 1;
     for number in 5..9 {
@@ -131,7 +130,7 @@ fn a_second_restore_of_one_backup_overtakes_the_first() {
 
 #[test]
 fn old_managers_return_as_workers_and_can_be_promoted() {
-    let mut net = SimNetwork::cluster(3, 1);
+    let mut net = SimNetwork::with_access(WorkerAccess::Full, 3, 1);
     let backup = backup_of(net.node(1));
     (1..=3).for_each(|number| net.power_off(number));
     net.restore(9, restore_on(9, &backup));
@@ -153,7 +152,7 @@ fn a_node_that_joined_after_the_backup_is_added_unless_it_is_removed() {
     assert_eq!(net.tasks_on(3), 1);
     net.power_off(1);
     net.restore(9, restore_on(9, &backup));
-    net.run(20_000);
+    net.run(FOLLOW_MS);
     assert_eq!(net.stored_node(3).description, description());
     assert_eq!(net.tasks_on(3), 0, "the backup has no such service");
     let node = id(3).to_string();

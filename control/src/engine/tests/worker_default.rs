@@ -144,7 +144,7 @@ fn change_environment(spec: &mut ServiceSpec) {
 
 #[test]
 fn a_new_fleet_restricts_its_workers_in_a_way_that_0_5_0_reads() {
-    let mut net = SimNetwork::cluster_with_defaults(1, 1);
+    let mut net = SimNetwork::cluster(1, 1);
     net.assert_access(WorkerAccess::None);
     let labels = &net.node(1).engine.view().cluster().unwrap().spec.labels;
     assert_eq!(labels[WORKER_ACCESS_LABEL], "none");
@@ -214,7 +214,7 @@ fn only_the_images_that_a_worker_had_go_on_counting() {
 
 #[test]
 fn a_service_with_the_socket_and_its_project_run_on_a_manager() {
-    let mut net = SimNetwork::cluster_with_defaults(1, 2);
+    let mut net = SimNetwork::cluster(1, 2);
     net.create("busy", 1);
     net.run(3_000);
     assert_eq!(net.tasks_per_node(), [1, 0, 0]);
@@ -231,7 +231,7 @@ fn a_service_with_the_socket_and_its_project_run_on_a_manager() {
 
 #[test]
 fn a_global_or_constrained_service_with_the_socket_runs_on_workers_without_a_view() {
-    let mut net = SimNetwork::cluster_with_defaults(1, 1);
+    let mut net = SimNetwork::cluster(1, 1);
     net.create_with("edge_logs", 1, |spec| {
         proxy(spec);
         spec.mode = serde_json::from_str(r#"{"Global": {}}"#).unwrap();
@@ -248,7 +248,7 @@ fn a_global_or_constrained_service_with_the_socket_runs_on_workers_without_a_vie
 
 #[test]
 fn without_a_manager_that_fits_it_waits_and_says_why() {
-    let mut net = SimNetwork::cluster_with_defaults(1, 1);
+    let mut net = SimNetwork::cluster(1, 1);
     net.set_availability(1, Availability::Drain);
     net.create_with("edge_proxy", 1, proxy);
     net.run(3_000);
@@ -317,7 +317,7 @@ fn a_view_makes_the_leader_wait_for_the_workers_that_must_grant_it() {
 
 #[test]
 fn a_demotion_leaves_the_view_and_an_owners_restriction_does_not() {
-    let mut net = SimNetwork::cluster_with_defaults(3, 0);
+    let mut net = SimNetwork::cluster(3, 0);
     net.create_with("edge_proxy", 1, proxy);
     net.run(3_000);
     let home = (1..=3).find(|number| net.tasks_on(*number) == 1).unwrap();
