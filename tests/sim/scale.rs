@@ -64,7 +64,8 @@ fn info_bytes_among(nodes: usize) -> [usize; 2] {
 
 #[test]
 fn a_deploy_costs_each_node_the_same_bytes_among_ten_times_as_many() {
-    let (few, many) = (info_bytes_among(NODES / 10), info_bytes_among(NODES));
+    let few = info_bytes_among(NODES / 10);
+    let many = info_bytes_among(NODES);
     for (few, many) in few.into_iter().zip(many) {
         assert!(0 < many && many < 2 * few, "{few} and {many} bytes");
     }

@@ -85,7 +85,7 @@ pub(crate) const CONTROL: &[Row] = &[
     ),
     (
         "dispatcher",
-        &["catalog", "wire", "state", "access", "limits"],
+        &["catalog", "wire", "state", "access", "floating", "limits"],
         "it only derives assignments from the cluster state",
     ),
     (
