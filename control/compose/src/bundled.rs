@@ -12,6 +12,9 @@ const SETTINGS_KEY: &str = "x-skep-bundle";
 /// A top-level key that the bundles of 0.5.0 and earlier may have. It means nothing, and is skipped.
 pub(super) const GUARD_KEY: &str = "needs-a-skep-newer-than-0.2.0";
 
+/// The first version that applies the keys of [`Stack::drop_keys_beyond_floor`].
+const KEYS_SINCE: &str = "0.6.0";
+
 /// How a bundle asks to be deployed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BundleSettings {
@@ -52,9 +55,45 @@ impl Stack {
         stack
     }
 
+    /// Removes the keys that 0.5.0 ignores. Its bundles have some of them, and mean a container without.
+    pub fn drop_keys_beyond_floor(&mut self) {
+        let is_compose = self.is_compose();
+        for service in self.services.values_mut() {
+            if is_compose {
+                service.domainname.clear();
+                service.mac_address.clear();
+            }
+            service.cgroup.clear();
+            service.cpu_shares = 0;
+            service.cpuset.0.clear();
+            service.mem_swappiness = None;
+            service.oom_kill_disable = false;
+            service.platform.clear();
+            service.uts.clear();
+            for attachment in service.networks.0.values_mut().flatten() {
+                attachment.interface_name.clear();
+                attachment.mac_address.clear();
+            }
+            for bind in service
+                .volumes
+                .0
+                .iter_mut()
+                .flat_map(|mount| &mut mount.bind)
+            {
+                bind.recursive.clear();
+            }
+        }
+    }
+
     /// Prints the stack for a bundle. `settings` replace any that it has.
     pub fn to_bundle_yaml(&self, settings: &BundleSettings) -> String {
         let mut stack = self.lossless();
+        // A node of 0.5.0 must refuse the bundle, and not deploy it without these keys.
+        let mut for_floor = stack.clone();
+        for_floor.drop_keys_beyond_floor();
+        if for_floor != stack {
+            KEYS_SINCE.clone_into(&mut stack.needs_version.0);
+        }
         stack.extensions.reset(&[SETTINGS_KEY.to_owned()]);
         if *settings != BundleSettings::default() {
             let name = settings.stack.iter().map(|it| ("stack", Value::text(it)));

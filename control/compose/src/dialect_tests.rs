@@ -204,6 +204,9 @@ fn what_cannot_run_is_refused_by_its_key() {
         "volumes: ['./x:relative']",
         "logging: {driver: splunk}",
         "memswap_limit: 64m",
+        "cpuset: all",
+        "platform: 'linux arm'",
+        "uts: host, hostname: a",
         "post_start: [{user: root}]",
         "pre_stop: [{comand: x}]",
     ] {
@@ -244,20 +247,73 @@ fn hooks_merge_and_outlast_a_bundle() {
 }
 
 #[test]
-fn what_has_no_effect_names_its_alternative() {
-    for (keys, expected) in [
-        (
-            "pre_start: [{command: x}]",
-            "service_completed_successfully",
-        ),
-        (
-            "network_mode: bridge, links: [b]",
-            "remove network_mode from a",
-        ),
+fn a_link_without_effect_names_its_alternative() {
+    let loaded = load(&["network_mode: bridge, links: [b]"], COMPOSE);
+    let warnings = loaded.unwrap().remarks.warnings.concat();
+    assert!(
+        warnings.contains("remove network_mode from a"),
+        "{warnings}"
+    );
+}
+
+#[test]
+fn a_key_that_changes_the_container_changes_the_spec() {
+    let specs = |keys| load(&[keys], COMPOSE).unwrap().specs("shop").unwrap();
+    let bind = "volumes: [{type: bind, source: /a, target: /a, bind: {propagation: rslave}}]";
+    let non_recursive = bind.replace("rslave", "rslave, recursive: disabled");
+    assert_ne!(specs(bind), specs(&non_recursive));
+    for keys in [
+        "cgroup: host",
+        "cpu_shares: 512",
+        "cpuset: 0",
+        "domainname: home.lan",
+        "mac_address: '02:00:00:00:00:01'",
+        "mem_swappiness: 0",
+        "networks: {default: {interface_name: lan}}",
+        "networks: {default: {mac_address: '02:00:00:00:00:01'}}",
+        "oom_kill_disable: true",
+        "platform: linux/arm/v7",
+        "uts: host",
     ] {
-        let warnings = load(&[keys], COMPOSE).unwrap().remarks.warnings;
-        let is_named = warnings.iter().any(|warning| warning.contains(expected));
-        assert!(is_named, "{keys}: {warnings:?}");
+        assert_ne!(specs(keys), specs("tty: false"), "{keys}");
+        let loaded = load(&[keys], COMPOSE).unwrap();
+        assert_eq!(loaded.remarks, Remarks::default(), "{keys}");
+        assert!(loaded.check_keys().is_ok(), "{keys}");
+        let bundled = loaded.stack.to_bundle_yaml(&BundleSettings::default());
+        assert!(bundled.contains("needs-a-newer-skep"), "{keys}");
+    }
+}
+
+#[test]
+fn a_key_that_no_node_applies_refuses_the_deploy_and_nothing_else() {
+    for keys in [
+        "blkio_config: {weight: 300}",
+        "cgroup_parent: other",
+        "cpu_rt_runtime: 400ms",
+        "deploy: {resources: {reservations: {devices: [{capabilities: [gpu]}]}}}",
+        "external_links: ['old_db:db']",
+        "gpus: all",
+        "mac_address: '02:00:00:00:00:01', network_mode: bridge",
+        "networks: {default: {link_local_ips: [169.254.0.2]}}",
+        "pre_start: [{command: migrate}]",
+        "runtime: runsc",
+        "security_opt: ['apparmor=strict']",
+        "storage_opt: {size: 1G}",
+        "use_api_socket: true",
+        "userns_mode: auto",
+    ] {
+        let key = keys.split(':').next().unwrap();
+        let loaded = load(&[keys], COMPOSE).unwrap();
+        assert!(loaded.specs("shop").is_ok(), "{keys}");
+        let error = loaded.check_keys().expect_err(keys).to_string();
+        assert!(error.contains(&format!("services.a.{key}")), "{error}");
+        for later in [
+            format!("{key}: !reset null"),
+            "profiles: [spare]".to_owned(),
+        ] {
+            let checked = load(&[keys, &later], COMPOSE).unwrap().check_keys();
+            assert!(checked.is_ok(), "{keys}, then {later}");
+        }
     }
 }
 

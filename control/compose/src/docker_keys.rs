@@ -83,7 +83,13 @@ pub(super) fn translate(
         let is_key = |key: &&str| entry.key == *key;
         let is_host = entry.node.value == Value::text("host");
         match entry.key.as_str() {
-            "links" | "expose" if is_compose => continue,
+            // These are applied or refused.
+            "cgroup_parent" | "cgroupns_mode" | "domainname" | "expose" | "external_links"
+            | "links" | "mac_address" | "security_opt" | "userns_mode"
+                if is_compose =>
+            {
+                continue;
+            }
             // No container has a user namespace.
             "userns_mode" if is_host => continue,
             "network_mode" if is_host && has_networks => {

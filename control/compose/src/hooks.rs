@@ -11,10 +11,6 @@ use super::value::{Command, Environment};
 use super::yaml::node::Entry;
 use skep_model::{Hook, HookKind, Hooks};
 
-/// The warning for a file that has `pre_start`.
-pub(super) const PRE_START_WARNING: &str = "pre_start is not run: make its command a service of \
-    its own, and name that in depends_on with the condition service_completed_successfully";
-
 record! {
     /// One entry of `post_start` or `pre_stop`.
     struct StatedHook {

@@ -22,6 +22,7 @@
 //! | `relations` | keys that name other services |
 //! | `model`, `section` | the data model; parsing, merging and printing of each part |
 //! | `resolve` | resolve what depends on the whole file and its environment |
+//! | `unapplied` | the keys that a deploy refuses |
 //! | `specs` | convert the stack to API specs |
 
 mod as_written;
@@ -60,6 +61,7 @@ mod site_variables;
 mod specs;
 #[cfg(test)]
 mod tests;
+mod unapplied;
 mod update;
 mod value;
 mod variable_uses;
@@ -84,8 +86,8 @@ pub use site_variables::{fill_site_values, is_open, open_variables};
 pub use specs::{IMAGE_LABEL, NAMESPACE_LABEL, NewFile, Specs};
 pub use value::{
     Attachments, Bytes, Command, Dependencies, Dependency, Duration, EnvFile, EnvFiles,
-    Environment, External, HealthTest, Hosts, Pairs, Ratio, Scalar, Size, StringList, Ulimit,
-    Variable,
+    Environment, External, HealthTest, Hosts, Opaque, Pairs, Ratio, Scalar, Size, StringList,
+    Ulimit, Variable,
 };
 pub use variable_uses::{UsePlace, VariableState, VariableUse, VariableUses};
 pub use yaml::read::FILE_BYTES_MAX;
@@ -555,9 +557,6 @@ impl Draft {
             relations::order_starts(&mut stack).map_err(located)?;
             remarks.unprintable.clear();
             remarks.warnings.extend(relations::link_warnings(&stack));
-        }
-        if remarks.ineffective.dropped.contains("pre_start") {
-            remarks.warnings.push(hooks::PRE_START_WARNING.to_owned());
         }
         remarks.warnings.extend(specs::bridge_notes(&stack));
         let names = stack.services.keys().cloned().collect();

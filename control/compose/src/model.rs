@@ -8,7 +8,7 @@ use super::section::record;
 use super::security::SecurityOption;
 use super::value::{
     Attachments, Bytes, Command, Dependencies, Duration, EnvFiles, Environment, External,
-    HealthTest, Hosts, Pairs, Ratio, Scalar, StringList, Ulimit, Variable,
+    HealthTest, Hosts, Opaque, Pairs, Ratio, Scalar, StringList, Ulimit, Variable,
 };
 use std::collections::BTreeMap;
 
@@ -22,6 +22,8 @@ record! {
         volumes: BTreeMap<String, Volume> = "volumes",
         secrets: BTreeMap<String, Content> = "secrets",
         configs: BTreeMap<String, Content> = "configs",
+        /// In a bundle, the oldest version that applies all its keys. 0.5.0 refuses this key by its name.
+        needs_version: Scalar = "needs-a-newer-skep",
     }
     ignored ["name", "models"];
 }
@@ -87,13 +89,27 @@ record! {
         group_add: Vec<Scalar> = "group_add",
         /// Once these files are read, their labels are added to `labels`.
         label_file: StringList = "label_file",
+        cgroup: String = "cgroup",
+        cpu_shares: i64 = "cpu_shares",
+        cpuset: Scalar = "cpuset",
+        mem_swappiness: Option<i64> = "mem_swappiness",
+        oom_kill_disable: bool = "oom_kill_disable",
+        platform: String = "platform",
+        runtime: String = "runtime",
+        uts: String = "uts",
+        blkio_config: Opaque = "blkio_config",
+        cpu_rt_period: Opaque = "cpu_rt_period",
+        cpu_rt_runtime: Opaque = "cpu_rt_runtime",
+        gpus: Opaque = "gpus",
+        models: Opaque = "models",
+        pre_start: Opaque = "pre_start",
+        provider: Opaque = "provider",
+        storage_opt: Opaque = "storage_opt",
+        use_api_socket: bool = "use_api_socket",
     }
     ignored [
-        "annotations", "attach", "blkio_config", "cgroup", "cpu_count", "cpu_percent", "cpu_period",
-        "cpu_rt_period", "cpu_rt_runtime", "cpu_shares", "cpuset", "pre_start",
-        "develop", "gpus", "mem_swappiness",
-        "models", "oom_kill_disable", "platform", "post_start", "pre_stop", "profiles", "provider",
-        "pull_policy", "pull_refresh_after", "runtime", "storage_opt", "use_api_socket", "uts",
+        "annotations", "attach", "cpu_count", "cpu_percent", "cpu_period", "develop", "post_start",
+        "pre_stop", "profiles", "pull_policy", "pull_refresh_after",
     ];
 }
 
@@ -184,8 +200,8 @@ record! {
         cpus: Scalar = "cpus",
         memory: Bytes = "memory",
         generic_resources: Vec<GenericResource> = "generic_resources",
+        devices: Opaque = "devices",
     }
-    ignored ["devices"];
 }
 
 record! {
@@ -239,8 +255,13 @@ record! {
         driver_opts: Pairs = "driver_opts",
         ipv4_address: String = "ipv4_address",
         ipv6_address: String = "ipv6_address",
+        gw_priority: i64 = "gw_priority",
+        interface_name: String = "interface_name",
+        link_local_ips: Vec<String> = "link_local_ips",
+        mac_address: String = "mac_address",
+        /// The service's own `mac_address` goes to the network with the highest.
+        priority: i64 = "priority",
     }
-    ignored ["gw_priority", "interface_name", "link_local_ips", "mac_address", "priority"];
 }
 
 record! {

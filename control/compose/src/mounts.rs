@@ -25,8 +25,10 @@ record! {
 record! {
     pub struct Bind {
         propagation: String = "propagation",
+        /// `enabled`, `disabled`, `writable` or `readonly`.
+        recursive: String = "recursive",
     }
-    ignored ["recursive", "selinux"];
+    ignored ["selinux"];
 }
 
 record! {

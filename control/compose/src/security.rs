@@ -49,21 +49,19 @@ fn split_option(text: &str) -> (&str, &str) {
     text.split_once(['=', ':']).unwrap_or((text, ""))
 }
 
-/// Returns true if all of a service's options take effect. Nodes never apply AppArmor or SELinux
-/// labels, so options that disable them count as effective.
+/// Returns true if an option takes effect. Nodes never apply AppArmor or SELinux labels, so options
+/// that disable them count as effective.
+pub(super) fn is_supported(option: &str) -> bool {
+    matches!(
+        split_option(option),
+        ("no-new-privileges" | "seccomp", _) | ("apparmor", "unconfined") | ("label", "disable")
+    )
+}
+
+/// Returns true if all of a service's options take effect.
 pub(super) fn all_supported(options: &Node) -> bool {
-    let is_supported = |option: &Node| match &option.value {
-        Value::Text(text) => matches!(
-            split_option(text),
-            ("no-new-privileges" | "seccomp", _)
-                | ("apparmor", "unconfined")
-                | ("label", "disable")
-        ),
-        _ => false,
-    };
-    options
-        .items()
-        .is_ok_and(|all| all.iter().all(is_supported))
+    let mut all = options.items().unwrap_or_default().iter();
+    all.all(|option| option.text().is_ok_and(is_supported))
 }
 
 impl Section for SecurityOption {

@@ -3,7 +3,7 @@
 
 use super::error::{ComposeError, Position};
 use super::model::Attachment;
-use super::section::{DroppedKeys, Section, sorted};
+use super::section::{DroppedKeys, Section, merge_values, sorted};
 use super::shell;
 use super::yaml::node::{Entry, Node, Value};
 use std::collections::BTreeMap;
@@ -27,6 +27,35 @@ impl Section for Scalar {
     }
     fn print(&self) -> Value {
         Value::text(&self.0)
+    }
+}
+
+/// The value of a key that no node can apply. It is merged and printed, and a deploy refuses it.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Opaque {
+    value: Value,
+}
+
+impl Section for Opaque {
+    fn read(node: &Node, _: &mut DroppedKeys) -> Result<Self, ComposeError> {
+        let value = node.value.clone();
+        Ok(Self { value })
+    }
+    fn merge_from(&mut self, over: Self) {
+        if !over.is_empty() {
+            merge_values(&mut self.value, over.value);
+        }
+    }
+    fn is_empty(&self) -> bool {
+        match &self.value {
+            Value::Text(text) => text.is_empty(),
+            Value::List(items) => items.is_empty(),
+            Value::Map(entries) => entries.is_empty(),
+            value => matches!(value, Value::Null | Value::Int(0)),
+        }
+    }
+    fn print(&self) -> Value {
+        self.value.clone()
     }
 }
 

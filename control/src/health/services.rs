@@ -144,8 +144,8 @@ impl Judge<'_> {
         let mut nodes: BTreeSet<_> = stuck.iter().filter_map(|task| task.node.as_ref()).collect();
         // A task that no node takes may be waiting for one that it could run on.
         if nodes.is_empty() || stuck.iter().any(|task| task.node.is_none()) {
-            let placement = self.service.spec.task_template.placement.as_ref();
-            let eligibility = Eligibility::from_placement(placement);
+            let spec = &self.service.spec;
+            let eligibility = Eligibility::of_service(&spec.labels, &spec.task_template);
             let eligible = state.nodes().filter(|node| eligibility.includes(node));
             nodes.extend(eligible.map(|node| &node.id));
         }

@@ -81,3 +81,84 @@ pub(super) fn check_attachment(
         network.name
     )))
 }
+
+/// Refuses a fixed MAC address that the task would not get, or that two tasks would have at once.
+pub(super) fn check_mac_address(
+    network: &NetworkSpec,
+    attachment: &NetworkAttachmentConfig,
+    mode: &ServiceMode,
+    update: Option<&UpdateConfig>,
+) -> Result<(), ApiError> {
+    let Some(text) = attachment.driver_opts.get(MAC_OPTION) else {
+        return Ok(());
+    };
+    let name = &network.name;
+    let mode_of_network = network.options.get("macvlan_mode");
+    let problem = if !is_unicast_mac(text) {
+        "is invalid: write six bytes such as 02:42:c0:a8:01:35, of which the first is even"
+            .to_owned()
+    } else if network.driver != "macvlan" {
+        // Each node derives the MAC addresses of the other nodes' containers from their IP addresses.
+        format!("cannot be chosen on the overlay {name}: remove it, or use a macvlan network")
+    } else if mode_of_network.is_some_and(|mode| mode == "passthru") {
+        format!("cannot be chosen on {name}, whose mode passthru uses the board's: remove it")
+    } else if mode.is_global()
+        || mode.replicas() > 1
+        || update.is_some_and(|update| update.order == "start-first")
+    {
+        "is for one container at a time: use one replica, and the update order stop-first"
+            .to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(ApiError::invalid(format!(
+        "the MAC address {text:?} {problem}"
+    )))
+}
+
+fn is_unicast_mac(text: &str) -> bool {
+    let parse = |part: &str| {
+        u8::from_str_radix(part, 16)
+            .ok()
+            .filter(|_| part.len() <= 2)
+    };
+    let bytes: Option<Vec<u8>> = text.split([':', '-']).map(parse).collect();
+    bytes.is_some_and(|bytes| bytes.len() == 6 && bytes[0] & 1 == 0 && bytes != [0; 6])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mac_address_is_taken_only_where_one_task_gets_it() {
+        let valid = "02:42:c0:a8:01:35";
+        for (mac, driver, replicas, refusal) in [
+            (valid, "macvlan", 1, None),
+            (valid, "overlay", 1, Some("use a macvlan network")),
+            (valid, "macvlan", 2, Some("use one replica")),
+            ("03:42:c0:a8:01:35", "macvlan", 1, Some("is invalid")),
+            ("02:42", "macvlan", 1, Some("is invalid")),
+        ] {
+            let network = NetworkSpec {
+                driver: driver.into(),
+                ..NetworkSpec::default()
+            };
+            let attachment = NetworkAttachmentConfig {
+                driver_opts: [(MAC_OPTION.into(), mac.into())].into(),
+                ..NetworkAttachmentConfig::default()
+            };
+            let mode = ServiceMode {
+                replicated: Some(ReplicatedService {
+                    replicas: Some(replicas),
+                }),
+                ..ServiceMode::default()
+            };
+            let error = check_mac_address(&network, &attachment, &mode, None).err();
+            assert_eq!(error.is_some(), refusal.is_some(), "{mac}: {error:?}");
+            if let Some((error, refusal)) = error.zip(refusal) {
+                assert!(error.message.contains(refusal), "{error}");
+            }
+        }
+    }
+}

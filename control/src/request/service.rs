@@ -268,6 +268,8 @@ fn prepare(
             spec.update_config.as_ref(),
         )?;
         super::macvlan::check_attachment(&network.spec, attachment)?;
+        let update = spec.update_config.as_ref();
+        super::macvlan::check_mac_address(&network.spec, attachment, &spec.mode, update)?;
         attachment.target = network.id.0.clone();
     }
     let mut ports = spec.endpoint_spec.iter().flat_map(|it| &it.ports);

@@ -96,7 +96,24 @@ pub(super) fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<Differenc
     found.extend(entries(List::Mounts, &mounts(was), &mounts(now)));
     found.extend(entries(List::Labels, &was.labels, &now.labels));
     found.extend(entries(List::Labels, &own_labels(old), &own_labels(new)));
+    let [old_options, new_options] = [old, new].map(|spec| ContainerOptions::of(&spec.labels));
     let settings = [
+        ("cgroup", old_options.cgroup != new_options.cgroup),
+        (
+            "cpu_shares",
+            old_options.cpu_shares != new_options.cpu_shares,
+        ),
+        ("cpuset", old_options.cpuset != new_options.cpuset),
+        (
+            "domainname",
+            old_options.domainname != new_options.domainname,
+        ),
+        (
+            "oom_kill_disable",
+            old_options.oom_kill_disable != new_options.oom_kill_disable,
+        ),
+        ("platform", old_options.platform != new_options.platform),
+        ("uts", old_options.uts != new_options.uts),
         ("command", was.args != now.args),
         ("entrypoint", was.command != now.command),
         ("hostname", was.hostname != now.hostname),
@@ -254,6 +271,7 @@ fn mounts(container: &ContainerSpec) -> BTreeMap<String, Mount> {
 fn own_labels(spec: &ServiceSpec) -> Labels {
     let mut labels = spec.labels.clone();
     labels.remove(IMAGE_LABEL);
+    labels.remove(CONTAINER_OPTIONS_LABEL);
     labels
 }
 

@@ -1,7 +1,7 @@
-//! Warns about the options of a stack file that have no effect.
+//! Refuses the keys of a stack file that no node can apply, and warns of those without effect.
 
 use skep_compose::{Ineffective, Loaded};
-use skep_console::exit;
+use skep_console::exit::{self, CliResult};
 use std::collections::BTreeSet;
 
 /// Warns about options that are omitted from the printed stack.
@@ -14,6 +14,13 @@ pub fn warn_dropped(loaded: &Loaded) {
             names.join(", ")
         ));
     }
+}
+
+/// Precedes every deploy of a user's files, and every bundle of them.
+pub fn check_keys(loaded: &Loaded) -> CliResult {
+    loaded.check_keys().map_err(|problem| problem.to_string())?;
+    warn_ignored(loaded);
+    Ok(())
 }
 
 /// Warns about options that a deployment ignores, with the messages of Docker's client.

@@ -1,12 +1,12 @@
 //! Prepares a project for a command that builds its images.
 
 use crate::Project;
-use crate::ignored::warn_ignored;
+use crate::ignored::check_keys;
 use skep_compose::{APPLIED_BUILD_KEYS, CLIENT_KEYS, RESTART_WITH_KEY};
 use skep_console::exit::{CliResult, Exit};
 
 impl Project {
-    /// Warns of the keys without effect, and names the images that are built.
+    /// Checks the keys, and names the images that are built.
     pub fn prepare(&mut self, name: &str) -> CliResult {
         let ineffective = &mut self.loaded.remarks.ineffective;
         ineffective.unsupported.remove("build");
@@ -14,7 +14,7 @@ impl Project {
             ineffective.dropped.remove(*key);
         }
         ineffective.dropped.remove(RESTART_WITH_KEY);
-        warn_ignored(&self.loaded);
+        check_keys(&self.loaded)?;
         self.unnamed_images = self.loaded.stack.name_built_images(name);
         // With pruning, an empty file would remove the whole application.
         if self.loaded.stack.services.is_empty() {

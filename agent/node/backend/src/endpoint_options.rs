@@ -2,10 +2,9 @@
 //! and link-local addresses.
 
 use skep_base::error::{Error, Result};
-use skep_model::{ADDRESS_OPTION, EndpointSettings, interface};
+use skep_model::{ADDRESS_OPTION, EndpointSettings, IFNAME_OPTION, interface};
 use std::net::IpAddr;
 
-const IFNAME_OPTION: &str = "com.docker.network.endpoint.ifname";
 const SYSCTLS_OPTION: &str = "com.docker.network.endpoint.sysctls";
 
 /// Rejects invalid settings and returns a warning for each option that has no effect.

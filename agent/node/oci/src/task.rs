@@ -2,10 +2,10 @@
 
 use skep_model::{
     Address, Argv, CONTAINER_NAME_LABEL, ComposeNames, Condition, Config, ContainerCreate,
-    Dependency, DeviceMapping, EXPOSE_LABEL, Empty, EndpointSettings, HostConfig, IPC_LABEL,
-    Labels, LogConfig, NETWORK_MODE_LABEL, NetworkAttachmentConfig, NetworkingConfig, OWNER_PREFIX,
-    PID_LABEL, PortBinding, PortConfig, SECOND, ServiceSpec, device_rules, exposed_port_names,
-    is_one_off, is_privileged,
+    ContainerOptions, Dependency, DeviceMapping, EXPOSE_LABEL, Empty, EndpointSettings, HostConfig,
+    IPC_LABEL, Labels, LogConfig, MAC_OPTION, NETWORK_MODE_LABEL, NetworkAttachmentConfig,
+    NetworkingConfig, OWNER_PREFIX, PID_LABEL, PortBinding, PortConfig, SECOND, ServiceSpec,
+    device_rules, exposed_port_names, is_one_off, is_privileged,
 };
 use std::collections::BTreeMap;
 
@@ -120,6 +120,7 @@ pub fn container_create(
     let container = &spec.task_template.container_spec;
     let config = Config {
         hostname: container.hostname.clone(),
+        domainname: ContainerOptions::of(&spec.labels).domainname,
         user: container.user.clone(),
         env: container.env.clone(),
         tty: container.tty,
@@ -197,7 +198,13 @@ fn host_config(spec: &ServiceSpec) -> HostConfig {
     let template = &spec.task_template;
     let container = &template.container_spec;
     let label_value = |label: &str| spec.labels.get(label).cloned().unwrap_or_default();
+    let options = ContainerOptions::of(&spec.labels);
     let mut host = HostConfig {
+        cgroupns_mode: options.cgroup,
+        cpu_shares: options.cpu_shares,
+        cpuset_cpus: options.cpuset,
+        oom_kill_disable: options.oom_kill_disable.then_some(true),
+        uts_mode: options.uts,
         mounts: container.mounts.clone(),
         readonly_rootfs: container.read_only,
         init: container.init,
@@ -345,6 +352,11 @@ fn networking(spec: &ServiceSpec, addresses: &[Address]) -> NetworkingConfig {
     let endpoint = |network: &NetworkAttachmentConfig| EndpointSettings {
         aliases: network.aliases.clone(),
         driver_opts: network.driver_opts.clone(),
+        mac_address: network
+            .driver_opts
+            .get(MAC_OPTION)
+            .cloned()
+            .unwrap_or_default(),
         ..EndpointSettings::default()
     };
     let named = networks(spec)

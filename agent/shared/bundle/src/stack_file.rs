@@ -12,6 +12,7 @@ use skep_compose::{
 };
 use skep_model::FileKind;
 use skep_types::stack::SealedSecrets;
+use skep_units::Version;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
@@ -71,9 +72,18 @@ impl StackFile {
             environment: BTreeMap::new(),
             interpolates: false,
         };
-        let loaded = skep_compose::read(&[file], context)
+        let mut loaded = skep_compose::read(&[file], context)
             .and_then(|draft| draft.finish(&BTreeMap::new()))
             .map_err(|problem| problem.to_string())?;
+        match Version::parse(&loaded.stack.needs_version.0) {
+            None => loaded.stack.drop_keys_beyond_floor(),
+            Some(needed) if Some(needed) > Version::parse(env!("CARGO_PKG_VERSION")) => {
+                return Err(format!(
+                    "the bundle needs skep {needed} or later: upgrade skep"
+                ));
+            }
+            Some(_) => {}
+        }
         for (name, content) in loaded.stack.secrets.iter().chain(&loaded.stack.configs) {
             // A bundle must not read files or variables from the deploying machine. An empty `file`
             // resolves to the base directory, `/`.
@@ -432,11 +442,28 @@ mod tests {
             "tmpfs: ['/a:size=1m'], shm_size: 1g, ulimits: {core: 0}, devices: [/dev/null]",
             "x-skep-depends: true, depends_on: {b: {condition: service_healthy}}",
             "x-skep-depends: true, depends_on: {c: {condition: service_started, required: false}}",
+            "cpuset: 0, cpu_shares: 2, mem_swappiness: 0, uts: host, platform: arm64",
+            "networks: {default: {mac_address: '02:00:00:00:00:01', interface_name: lan}}",
             "volumes: ['/a:/b:z,ro', /c, {type: bind, source: /d, target: /d, bind: {}}]",
         ] {
             let text = format!("services: {{a: {{image: a, {keys}}}, b: {{image: b}}}}");
             assert_round_trip(&text, Path::new("/"), b"x");
         }
+    }
+
+    #[test]
+    fn a_bundle_means_what_it_meant_to_the_version_that_made_it() {
+        let text = "x-skep-compose: true\nservices: {a: {image: a, domainname: lan, mac_address: '02:00:00:00:00:01'}}";
+        let has_settings = |needs: &str| {
+            let file = StackFile::parse(format!("{needs}\n{text}").as_bytes())?;
+            let spec = &file.specs("shop")?.services[0];
+            let has = skep_model::has_settings_beyond_floor(&spec.labels, &spec.task_template);
+            Ok::<_, String>(has)
+        };
+        assert_eq!(has_settings(""), Ok(false));
+        assert_eq!(has_settings("needs-a-newer-skep: 0.6.0"), Ok(true));
+        let refusal = has_settings("needs-a-newer-skep: 99.0.0").unwrap_err();
+        assert!(refusal.contains("needs skep 99.0.0"), "{refusal}");
     }
 
     #[test]

@@ -6,6 +6,7 @@
 mod address;
 mod compose;
 mod container;
+mod container_options;
 mod host_namespaces;
 mod mounts;
 mod rollout;
@@ -296,8 +297,10 @@ impl SpecBuilder<'_> {
         add_hardware_labels(service, &mut labels)?;
         host_namespaces::add_namespace_labels(service, &mut labels);
         mounts::add_create_label(service, &mut labels);
+        self.add_container_options(service, &mut labels)?;
         let mut resources = rollout::resources(&deploy.resources).map_err(within_deploy)?;
         rollout::add_compose_limits(service, &mut resources)?;
+        resources.memory_swappiness = service.mem_swappiness.filter(|percent| *percent >= 0);
         let log_driver = service.logging.as_ref().map(|logging| skep_model::Driver {
             name: logging.driver.clone(),
             options: logging.options.0.clone(),
@@ -390,6 +393,18 @@ impl SpecBuilder<'_> {
                 driver_opts
                     .entry(skep_model::ADDRESS_OPTION.to_owned())
                     .or_insert(fixed);
+            }
+            let mac_address = match attachment.mac_address.as_str() {
+                "" => self.own_mac_address(service, &name),
+                stated => stated,
+            };
+            for (option, value) in [
+                (skep_model::MAC_OPTION, mac_address),
+                (skep_model::IFNAME_OPTION, &attachment.interface_name),
+            ] {
+                if !value.is_empty() {
+                    driver_opts.insert(option.to_owned(), value.to_owned());
+                }
             }
             let mut aliases = attachment.aliases;
             if !PREDEFINED.contains(&target.as_str()) {

@@ -37,6 +37,9 @@ impl SpecBuilder<'_> {
             consistency: mount.consistency.clone(),
             bind_options: mount.bind.as_ref().map(|bind| skep_model::BindOptions {
                 propagation: bind.propagation.clone(),
+                non_recursive: bind.recursive == "disabled",
+                read_only_non_recursive: bind.recursive == "writable",
+                read_only_force_recursive: bind.recursive == "readonly",
                 ..skep_model::BindOptions::default()
             }),
             tmpfs_options: mount.tmpfs.as_ref().map(|tmpfs| skep_model::TmpfsOptions {
@@ -199,6 +202,11 @@ fn validate_mount(mount: &Mount, kind: &str) -> Result<(), ComposeError> {
                 "invalid {kind} source, source cannot be empty"
             )));
         }
+    }
+    let recursive = mount.bind.as_ref().map_or("", |bind| &bind.recursive);
+    if !["", "enabled", "disabled", "writable", "readonly"].contains(&recursive) {
+        let error = invalid("must be enabled, disabled, writable or readonly");
+        return Err(error.within("recursive").within("bind"));
     }
     let options = [
         ("bind", mount.bind.is_some() && kind != "npipe"),

@@ -91,6 +91,7 @@ pub const TABLE: &[Label] = &[
     label(Service, ONE_OFF_LABEL, "=web", ""),
     label(Service, HELD_LABEL, "=true", ""),
     label(Service, NO_DRAIN_LABEL, "=true", ""),
+    label(Service, CONTAINER_OPTIONS_LABEL, "={}", ""),
     label(Service, HOOKS_LABEL, "={}", ""),
     label(Service, HOOKS_OF_LABEL, "=ls17e9vrtoku", ""),
     label(Service, JOB_RUN_LABEL, "=true", ""),

@@ -156,6 +156,15 @@ impl Eligibility {
         }
     }
 
+    /// The service's own `platform` takes the place of those that its image offers.
+    pub fn of_service(labels: &Labels, task: &TaskSpec) -> Self {
+        let mut eligibility = Self::from_placement(task.placement.as_ref());
+        if let Some(platform) = ContainerOptions::of(labels).required_platform() {
+            eligibility.platforms = vec![platform];
+        }
+        eligibility
+    }
+
     /// Returns true if `node` passes all checks. The planner runs them one by one to report which
     /// one excludes a node.
     pub fn includes(&self, node: &Node) -> bool {

@@ -125,7 +125,7 @@ mod tests {
         let mut older = Revision::default();
         label(&mut older, COMPOSE_LABEL, "true");
         type Edit = fn(&mut Revision);
-        let cases: [(&str, Edit, bool); 12] = [
+        let cases: [(&str, Edit, bool); 13] = [
             ("nothing", |_| {}, true),
             ("a restart", |new| new.task.restart(), true),
             ("a stop", |new| label(new, STOPPED_LABEL, "1"), true),
@@ -143,6 +143,11 @@ mod tests {
                 false,
             ),
             ("a port", |new| new.ports.push(PortConfig::default()), false),
+            (
+                "a cpuset",
+                |new| label(new, CONTAINER_OPTIONS_LABEL, r#"{"cpuset": "0"}"#),
+                false,
+            ),
             ("a device", |new| label(new, DEVICES_LABEL, "/dev/x"), false),
             (
                 "to a one-off",

@@ -3,6 +3,7 @@
 mod autoscale;
 mod compose;
 pub mod constraint;
+mod container_options;
 mod depend;
 mod deployment;
 mod device;
@@ -19,6 +20,7 @@ pub mod updates;
 
 pub use autoscale::*;
 pub use compose::*;
+pub use container_options::*;
 pub use depend::*;
 pub use deployment::*;
 pub use device::*;

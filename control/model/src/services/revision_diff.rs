@@ -33,6 +33,7 @@ pub fn compare(old: &Revision, new: &Revision) -> Difference {
             is_compose,
             is_privileged(&rev.service_labels),
             keeps_volumes,
+            ContainerOptions::of(&rev.service_labels),
         )
     };
     let start_rules = |rev: &Revision| {

@@ -14,6 +14,10 @@ pub const ENCRYPTED_OPTION: &str = "encrypted";
 /// Option of a service's network attachment that fixes the IP address of its only task. An IPv4 and
 /// an IPv6 address are separated by a comma.
 pub const ADDRESS_OPTION: &str = "skep.ip";
+/// Option of a service's attachment to a macvlan network that fixes the MAC address of its only task.
+pub const MAC_OPTION: &str = "skep.mac";
+/// Docker's option of an attachment that names the interface in the container.
+pub const IFNAME_OPTION: &str = "com.docker.network.endpoint.ifname";
 /// Range from which the cluster allocates unspecified published ports.
 pub const DYNAMIC_PORTS: std::ops::RangeInclusive<u32> = 30000..=32767;
 /// Network option that sets the MTU in bytes. 0 means the largest possible.

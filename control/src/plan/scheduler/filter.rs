@@ -2,6 +2,7 @@
 
 use crate::plan::*;
 use skep_model::constraint::{Eligibility, Spread};
+use skep_units::Version;
 
 /// The node requirements of one revision's tasks.
 #[derive(Debug, Default)]
@@ -16,6 +17,8 @@ pub(crate) struct Requirement {
     pub(super) workers: Option<BTreeSet<NodeId>>,
     /// Paths on the node.
     devices: Vec<String>,
+    /// A node of the oldest supported version would ignore some of the task's settings.
+    is_beyond_floor: bool,
     pub(super) host_ports: Vec<(u32, String)>,
     pub(super) replicas_max: u64,
     pub(crate) spread: Vec<Spread>,
@@ -33,6 +36,7 @@ pub(crate) enum FilterFailure {
     Socket,
     Platform,
     Device,
+    Version,
     HostPort,
     ReplicasMax,
     NodeFull,
@@ -65,9 +69,10 @@ impl Requirement {
             nano_cpus: reserved.map_or(0, |reserved| reserved.nano_cpus),
             memory_bytes: reserved.map_or(0, |reserved| reserved.memory_bytes),
             generic,
-            eligibility: Eligibility::from_placement(placement),
+            eligibility: Eligibility::of_service(&revision.service_labels, task),
             workers: None,
             devices: device_paths(revision),
+            is_beyond_floor: has_settings_beyond_floor(&revision.service_labels, task),
             host_ports: host_ports
                 .map(|port| (port.published_port, port.protocol().to_owned()))
                 .collect(),
@@ -87,9 +92,16 @@ impl Requirement {
         self.devices.iter().all(has)
     }
 
-    /// Like `may_stay_on`, and the node also has a platform of the task's image.
+    pub(super) fn is_understood_by(&self, node: &Node) -> bool {
+        let version = || Version::parse(&node.description.engine.engine_version);
+        !self.is_beyond_floor || version() != Some(Version::FLOOR)
+    }
+
+    /// Like `may_stay_on`, and the node also has the task's platform and knows its settings.
     pub(crate) fn may_run_on(&self, node: &Node) -> bool {
-        self.may_stay_on(node) && self.eligibility.supports_platform(node)
+        self.may_stay_on(node)
+            && self.eligibility.supports_platform(node)
+            && self.is_understood_by(node)
     }
 
     /// Returns true if the node meets the task's constraints and has its devices.
@@ -122,6 +134,7 @@ impl FilterFailure {
             ),
             Self::Platform => format!("unsupported platform {on}"),
             Self::Device => format!("{} missing {on}", requirement.devices.join(" or ")),
+            Self::Version => format!("skep is too old {on}: run \"skep swarm upgrade\""),
             Self::HostPort => format!("host-mode port already in use {on}"),
             // swarmkit omits the node count here.
             Self::ReplicasMax => format!("max replicas per node limit exceed {on}"),

@@ -117,6 +117,8 @@ impl<'a> NodeLoad<'a> {
             Some(FilterFailure::Platform)
         } else if !requirement.has_devices(self.node) {
             Some(FilterFailure::Device)
+        } else if !requirement.is_understood_by(self.node) {
+            Some(FilterFailure::Version)
         } else if self.uses_any_port(&requirement.host_ports) {
             Some(FilterFailure::HostPort)
         } else if requirement.replicas_max != 0

@@ -104,6 +104,33 @@ fn a_task_follows_its_device_from_node_to_node() {
 }
 
 #[test]
+fn container_options_need_a_node_that_applies_them() {
+    let mut cluster = TestCluster::new(2);
+    let describe = |cluster: &mut TestCluster, number, architecture: &str, version: &str| {
+        cluster.update_node(number, |node| {
+            node.description.platform.architecture = architecture.into();
+            node.description.engine.engine_version = version.into();
+        });
+        cluster.settle();
+    };
+    describe(&mut cluster, 1, "x86_64", "0.6.0");
+    describe(&mut cluster, 2, "aarch64", "0.5.0");
+    cluster.create("web", 2, |spec| {
+        let options = r#"{"platform": "linux/arm/v7"}"#;
+        spec.labels
+            .insert(CONTAINER_OPTIONS_LABEL.into(), options.into());
+    });
+    cluster.settle();
+    assert_eq!(
+        cluster.pending_reason(),
+        "no suitable node (unsupported platform on 1 node; \
+         skep is too old on 1 node: run \"skep swarm upgrade\")"
+    );
+    describe(&mut cluster, 2, "aarch64", "0.6.0");
+    assert_eq!(cluster.tasks_on("web", 2), 2);
+}
+
+#[test]
 fn a_host_port_allows_one_task_per_node() {
     let mut cluster = TestCluster::new(2);
     cluster.create("web", 3, |_| {});

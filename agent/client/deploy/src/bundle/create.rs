@@ -9,7 +9,7 @@ use skep_console::exit::{self, CliResult, Exit};
 use skep_images::Platform;
 use skep_images::bundle::{Bundle, BundleOptions, ProjectImages, SecretKey};
 use skep_model::stack::ReleaseNumber;
-use skep_project::ignored::warn_ignored;
+use skep_project::ignored::check_keys;
 use skep_project::keys::read_secret_key;
 use skep_project::{
     Contents, PassphraseSource, Project, Reading, check, files::carry, write_bundle,
@@ -179,7 +179,7 @@ fn load_project(
             ..options.reading
         },
     )?;
-    warn_ignored(&project.loaded);
+    check_keys(&project.loaded)?;
     settings.stack.clone_from(&project.name);
     let name_of_file = || stack_file::name_of_file(Path::new(options.output));
     // Under another name, it would remove all services of another stack.

@@ -76,6 +76,7 @@ fn make_one_off(service: &mut Service, source: &str) {
     // A migration whose node is lost must not start a second time elsewhere.
     labels.insert(STICKY_LABEL.to_owned(), "true".to_owned());
     "no".clone_into(&mut service.restart);
+    service.mac_address.clear();
     service.healthcheck = Some(Healthcheck {
         disable: true,
         ..Healthcheck::default()

@@ -20,7 +20,7 @@ use skep_console::exit::{self, CliResult, Exit};
 use skep_images::Platform;
 use skep_images::bundle::ProjectImages;
 use skep_model::ServiceSpec;
-use skep_project::ignored::warn_ignored;
+use skep_project::ignored::check_keys;
 use skep_project::{Project, read_content};
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -74,7 +74,7 @@ pub fn prepare(
             "the stack has no name: give one as the argument, or use --compose for the project's name",
         ));
     };
-    warn_ignored(&project.loaded);
+    check_keys(&project.loaded)?;
     let files = project_files::prepare_deploy(client, &mut project, &stack, sends_files)?;
     let mut loaded = project.loaded;
     check_built_images(client, &stack, &mut loaded)?;

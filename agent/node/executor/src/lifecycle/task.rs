@@ -16,8 +16,8 @@ use skep_base::error::{Error, Kind, Result};
 use skep_control::template::TaskContext;
 use skep_control::worker::{Observation, Step, TaskRun};
 use skep_model::{
-    ContainerCreate, ContainerId, EndpointSpec, HOOKS_OF_LABEL, Hooks, Platform, PortConfig,
-    ServiceSpec, TaskId,
+    ContainerCreate, ContainerId, ContainerOptions, EndpointSpec, HOOKS_OF_LABEL, Hooks, Platform,
+    PortConfig, ServiceSpec, TaskId,
 };
 use skep_oci::task::{self, TaskIdentity};
 use std::sync::Arc;
@@ -365,10 +365,11 @@ fn to_create_request(run: TaskRun, files: Vec<RenderedFile>) -> CreateRequest {
         node_id: run.node.as_str(),
     };
     let create: ContainerCreate = task::container_create(&spec, identity, &run.addresses);
+    let platform = ContainerOptions::of(&run.service_labels).platform;
     CreateRequest {
         name: run.name,
         create,
-        platform_name: None,
+        platform_name: (!platform.is_empty()).then_some(platform),
         task: Some(run.task),
         host_ports,
         files,

@@ -74,7 +74,8 @@ fn config(inv: &Invocation) -> CliResult {
     let name = name.as_deref().unwrap_or(ANY_NAME);
     loaded.stack.name_built_images(name);
     // No error: Docker's client prints such files too, and one may be only a part of a stack.
-    let specs = loaded.specs(name).map_err(|problem| problem.to_string());
+    let specs = loaded.check_keys().and_then(|()| loaded.specs(name));
+    let specs = specs.map_err(|problem| problem.to_string());
     if interpolate && let Err(problem) = specs.and_then(check::offline) {
         exit::warn(&format!("WARNING: a deploy would be refused: {problem}"));
     }
