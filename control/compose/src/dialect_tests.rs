@@ -318,6 +318,22 @@ fn a_key_that_no_node_applies_refuses_the_deploy_and_nothing_else() {
 }
 
 #[test]
+fn the_path_of_a_device_may_have_colons_and_commas() {
+    let link = "/dev/serial/by-path/platform-xhci-hcd.0-usb-0:1:1.0-port0";
+    let keys =
+        format!("devices: [{{source: '{link}', target: /dev/ttyACM0}}, '/dev/a,b:/dev/c:r']");
+    let specs = load(&[&keys], COMPOSE).unwrap().specs("shop").unwrap();
+    let devices = skep_model::DeviceMapping::of_service(&specs.services[0].labels).unwrap();
+    let paths = devices
+        .iter()
+        .map(|device| [&device.path_on_host, &device.path_in_container]);
+    assert_eq!(
+        Vec::from_iter(paths),
+        [[link, "/dev/ttyACM0"], ["/dev/a,b", "/dev/c"]]
+    );
+}
+
+#[test]
 fn a_tab_is_named() {
     let file = File {
         text: "services:\n\ta:\n\t\timage: a\n".to_owned(),

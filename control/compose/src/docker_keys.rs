@@ -178,7 +178,8 @@ fn shorten_devices(devices: &mut [Node], dropped: &mut DroppedKeys) -> Result<()
                 None => handle_unknown_key(entry, KEYS, &[], dropped).map_err(within)?,
             }
         }
-        let short = match parts {
+        let parts = parts.map(skep_model::DeviceMapping::escape);
+        let short = match parts.each_ref().map(String::as_str) {
             [source, "", ""] => source.to_owned(),
             [source, target, ""] => format!("{source}:{target}"),
             [source, "", permissions] => format!("{source}:{source}:{permissions}"),

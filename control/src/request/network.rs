@@ -33,7 +33,7 @@ pub(super) fn create(context: &mut Context<'_>, mut spec: NetworkSpec) -> Outcom
     let Some(cluster) = context.state.cluster() else {
         return Err(ApiError::unavailable(skep_model::error::NOT_A_MANAGER));
     };
-    super::validate::name(&spec.name)?;
+    super::validate::free_name(&spec.name)?;
     if context.state.network_named(&spec.name).is_some() {
         let message = format!("network with name {} already exists", spec.name);
         return Err(ApiError::conflict(message));
@@ -65,7 +65,7 @@ pub(super) fn create(context: &mut Context<'_>, mut spec: NetworkSpec) -> Outcom
 
 /// Validates what in a new network's spec does not depend on the swarm.
 pub(crate) fn check_network(spec: &NetworkSpec) -> Result<(), ApiError> {
-    super::validate::name(&spec.name)?;
+    super::validate::free_name(&spec.name)?;
     if ["bridge", "host", "none"].contains(&spec.name.as_str()) {
         let message = "every node has a network of that name: declare it as external";
         return Err(ApiError::invalid(message));

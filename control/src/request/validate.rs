@@ -16,8 +16,10 @@ use std::net::IpAddr;
 const MEMORY_BYTES_MIN: i64 = 4 << 20;
 /// Smallest CPU limit or reservation, in billionths of a CPU (Docker's 0.001).
 const NANO_CPUS_MIN: i64 = 1_000_000;
-/// Longest name of a service, network or node.
+/// Longest name of a node or of a Swarm service.
 const NAME_LEN_MAX: usize = 63;
+/// Longest name of a network or of a project's service. A volume's name adds to it, and is a file's.
+const FREE_NAME_LEN_MAX: usize = 200;
 /// Maximum replicas of one service, and the size at which the planner is benchmarked. Prevents a
 /// typo from filling the log.
 const REPLICAS_MAX: u64 = 100_000;
@@ -39,6 +41,21 @@ pub(super) fn name(name: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// Validates a name that Compose takes, although it may be no DNS label.
+pub(super) fn free_name(name: &str) -> Result<(), ApiError> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    let is_valid = name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.chars().all(is_allowed)
+        && name.len() <= FREE_NAME_LEN_MAX;
+    if is_valid {
+        return Ok(());
+    }
+    Err(ApiError::invalid(format!(
+        "invalid name {name:?}: use up to {FREE_NAME_LEN_MAX} letters, digits, dots, hyphens and \
+         underscores, and start with a letter or a digit"
+    )))
+}
+
 /// `[a-zA-Z0-9](?:[-_]*[A-Za-z0-9]+)*`
 fn is_dns_name(name: &str) -> bool {
     let is_alnum = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
@@ -52,7 +69,12 @@ fn is_dns_name(name: &str) -> bool {
 /// Validates a service spec. `before` is the current spec. Parts of it that an older version
 /// accepted are not checked again, so that the service can always be scaled down.
 pub(super) fn service(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Result<(), ApiError> {
-    name(&spec.name)?;
+    // A dot would end the service's part of its tasks' names. A project's services have hyphens for them.
+    if is_compose(&spec.labels) && !spec.name.contains('.') {
+        free_name(&spec.name)?;
+    } else {
+        name(&spec.name)?;
+    }
     let runtime = spec.task_template.runtime.as_str();
     if !["", "container"].contains(&runtime) {
         let message = format!("unsupported runtime {runtime}: tasks are containers");
@@ -377,6 +399,28 @@ mod tests {
     #[test]
     fn accepts_a_minimal_spec() {
         assert_eq!(service(&spec(), None), Ok(()));
+    }
+
+    #[test]
+    fn takes_the_names_that_compose_takes() {
+        let mut spec = spec();
+        spec.labels.insert(COMPOSE_LABEL.into(), "true".into());
+        for name in ["shop_web_", &"n".repeat(80)] {
+            spec.name = name.into();
+            assert_eq!(service(&spec, None), Ok(()));
+        }
+        for (name, is_valid) in [("jitsi_meet.jitsi", true), ("..", false), ("a/b", false)] {
+            let network = NetworkSpec {
+                name: name.into(),
+                driver: "overlay".into(),
+                ..NetworkSpec::default()
+            };
+            assert_eq!(
+                crate::request::check_network(&network).is_ok(),
+                is_valid,
+                "{name}"
+            );
+        }
     }
 
     #[test]

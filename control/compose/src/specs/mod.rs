@@ -186,7 +186,11 @@ fn add_hardware_labels(service: &Service, labels: &mut Labels) -> Result<(), Com
         if !all.is_empty() {
             all.push(',');
         }
-        all.push_str(device);
+        let parts: Vec<_> = device
+            .split(':')
+            .map(skep_model::DeviceMapping::escape)
+            .collect();
+        all.push_str(&parts.join(":"));
     }
     const RULES_KEY: &str = "device_cgroup_rules";
     if let Some(rules) = service.extensions.get(&kept_key(RULES_KEY)) {

@@ -54,7 +54,21 @@ const COMMON_DEVICES: &[&str] = &[
 /// Like `COMMON_DEVICES`, but prefixes that are followed by a number.
 const COMMON_NUMBERED: &[&str] = &["dm-", "loop", "nbd", "ram", "tty", "vcs", "vcsa", "vcsu"];
 
+/// What a path in [`DEVICES_LABEL`] has in place of the label's separators. udev's links have both.
+const ESCAPES: [(&str, &str); 2] = [(":", "%3A"), (",", "%2C")];
+
+fn unescaped(path: &str) -> String {
+    let replace = |path: String, (plain, escape): &(&str, &str)| path.replace(escape, plain);
+    ESCAPES.iter().fold(path.to_owned(), replace)
+}
+
 impl DeviceMapping {
+    /// Returns a path in the form that [`Self::parse`] reads as one.
+    pub fn escape(path: &str) -> String {
+        let replace = |path: String, (plain, escape): &(&str, &str)| path.replace(plain, escape);
+        ESCAPES.iter().fold(path.to_owned(), replace)
+    }
+
     /// Parses `/dev/a[:/dev/b][:rwm]`.
     ///
     /// # Errors
@@ -77,8 +91,8 @@ impl DeviceMapping {
             return Err(format!("{relative} is not an absolute path"));
         }
         Ok(Self {
-            path_on_host: host.to_owned(),
-            path_in_container: container.to_owned(),
+            path_on_host: unescaped(host),
+            path_in_container: unescaped(container),
             cgroup_permissions: mode.to_owned(),
         })
     }
