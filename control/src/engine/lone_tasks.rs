@@ -1,6 +1,6 @@
 //! Keeps the port of a Compose project's task open while it is not healthy, as Compose does.
 //!
-//! A *lone* task has started, has not passed its health check, and is in the first slot of a
+//! A *lone* task has started, is not healthy, and is in the first slot of a
 //! service that has no other backend.
 //!
 //! Invariant: a lone task gives way to any other backend, so it takes no request from one that is
@@ -15,7 +15,7 @@ impl Engine {
     pub(super) fn choose_lone_tasks(&mut self) {
         let lone: BTreeSet<AssignmentId> = self
             .worker
-            .unhealthy_starts()
+            .unhealthy_runs()
             .filter(|assigned| assigned.slot == 1 && !self.has_other_backend(assigned))
             .map(|assigned| (&assigned.service, assigned.id.clone()))
             // A start-first update may have two in one slot.

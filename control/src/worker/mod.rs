@@ -207,8 +207,8 @@ pub struct Worker {
     slots: BTreeMap<(ServiceId, u64), BTreeSet<(u64, AssignmentId)>>,
     /// Untracked containers that are being removed.
     strays: BTreeSet<TaskId>,
-    /// The runs for [`Self::unhealthy_starts`], which the engine asks for after each input.
-    unhealthy_starts: BTreeSet<AssignmentId>,
+    /// The runs for [`Self::unhealthy_runs`], which the engine asks for after each input.
+    unhealthy_runs: BTreeSet<AssignmentId>,
     /// The runs that wait for a removed task of their slot to end.
     successors: BTreeSet<AssignmentId>,
     /// The runs that wait for another service of their project to start or to stop.
@@ -478,8 +478,8 @@ impl Worker {
     }
 
     /// Returns the tasks of Compose projects that have started, and have not been healthy yet.
-    pub(crate) fn unhealthy_starts(&self) -> impl Iterator<Item = &NodeAssignment> {
-        let ids = self.unhealthy_starts.iter();
+    pub(crate) fn unhealthy_runs(&self) -> impl Iterator<Item = &NodeAssignment> {
+        let ids = self.unhealthy_runs.iter();
         ids.filter_map(|id| Some(self.runs.get(id)?.assigned()))
     }
 
@@ -585,10 +585,10 @@ impl Worker {
         if run.take_changed() {
             self.out.changed.insert(id.clone());
         }
-        if run.is_unhealthy_start() {
-            self.unhealthy_starts.insert(id.clone());
+        if run.runs_unhealthy() {
+            self.unhealthy_runs.insert(id.clone());
         } else {
-            self.unhealthy_starts.remove(id);
+            self.unhealthy_runs.remove(id);
         }
         if run.is_finished() {
             self.drop_run(id);

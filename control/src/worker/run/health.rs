@@ -1,9 +1,9 @@
 //! Applies the results of a task's health check.
 //!
-//! Invariant: a task of a Compose project is stopped for its health only if it has been healthy.
-//! A first start may be slow, and stopping it may leave its data half written.
+//! Invariant: a task of a Compose project is stopped for its health only if it has been healthy, and
+//! will be restarted. A first start or an import may be slow, and a stop may leave its data half written.
 
-use super::{Moment, Run};
+use super::{Moment, Run, restart};
 use skep_model::{
     FIRST_CHECK_MS, Health, Millis, NEVER_HEALTHY_ERROR, TaskState, UNHEALTHY_ERROR, is_compose,
 };
@@ -31,10 +31,13 @@ impl Run {
                 }
             }
             Health::Starting => {}
-            Health::Unhealthy if has_run || !is_compose(&self.assigned.service_labels) => {
+            Health::Unhealthy
+                if has_run && self.would_restart(at.now)
+                    || !is_compose(&self.assigned.service_labels) =>
+            {
                 self.stop_reason = Some("dockerexec: unhealthy container");
             }
-            Health::Unhealthy if before == Health::Unhealthy => {}
+            Health::Unhealthy if has_run || before == Health::Unhealthy => {}
             Health::Unhealthy => {
                 self.overdue_at = Some(at.now.plus(FIRST_CHECK_MS));
                 self.set_wait_reason(UNHEALTHY_ERROR.to_owned());
@@ -42,10 +45,21 @@ impl Run {
         }
     }
 
-    pub(in crate::worker) fn is_unhealthy_start(&self) -> bool {
-        let is_waiting = self.observed.latest().is_some_and(|last| {
-            last.status.state == TaskState::Starting && last.health != Health::None
-        });
+    fn would_restart(&self, now: Millis) -> bool {
+        let policy = self.assigned.task.restart_policy.as_ref();
+        restart::allows_restart(policy, TaskState::Failed, &self.restarts, now)
+    }
+
+    /// Returns true for a project's task that runs on although it is not healthy.
+    pub(in crate::worker) fn runs_unhealthy(&self) -> bool {
+        let is_waiting = self
+            .observed
+            .latest()
+            .is_some_and(|last| match last.status.state {
+                TaskState::Starting => last.health != Health::None,
+                TaskState::Running => last.health == Health::Unhealthy,
+                _ => false,
+            });
         is_waiting
             && self.assigned.is_live()
             && !self.must_stop()

@@ -887,6 +887,37 @@ mod tests {
     }
 
     #[test]
+    fn health_stops_a_projects_task_only_to_restart_it() {
+        let at = Moment {
+            now: Millis(0),
+            wall: WallTime(1),
+        };
+        for (condition, is_stopped) in [
+            (RestartCondition::None, false),
+            (RestartCondition::OnFailure, true),
+        ] {
+            let mut assigned = NodeAssignment {
+                desired: TaskState::Running,
+                service_labels: [(COMPOSE_LABEL.into(), "true".into())].into(),
+                ..NodeAssignment::default()
+            };
+            assigned.task.restart_policy = Some(RestartPolicy {
+                condition: Some(condition),
+                ..RestartPolicy::default()
+            });
+            let mut run = Run::new(assigned);
+            let node = "n".into();
+            run.drive(at, &node, &mut Vec::new());
+            run.on_health(at, Health::Healthy);
+            run.on_health(at, Health::Unhealthy);
+            let mut steps = Vec::new();
+            run.drive(at, &node, &mut steps);
+            assert_eq!(matches!(steps[..], [Step::Stop { .. }]), is_stopped);
+            assert_eq!(run.runs_unhealthy(), !is_stopped);
+        }
+    }
+
+    #[test]
     fn a_task_that_exceeds_the_start_timeout_fails() {
         let at = |now| Moment {
             now: Millis(now),
