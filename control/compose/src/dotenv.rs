@@ -7,8 +7,9 @@
 use super::encoding::{SAVE_AS_UTF8, UNDECODABLE, position_at};
 use super::error::{ComposeError, Position};
 use super::interpolate::{Lookup, substitute};
-use super::variable_uses::{Read, VariableState};
+use super::variable_uses::Read;
 use skep_model::secrecy;
+use skep_model::variables::VariableState;
 use std::collections::BTreeMap;
 
 /// Maximum total bytes of all values in one file, after substitution.

@@ -8,9 +8,10 @@ use super::Dialect;
 use super::encoding::UNDECODABLE;
 use super::error::ComposeError;
 use super::site_variables;
-use super::variable_uses::{Read, VariableState};
+use super::variable_uses::Read;
 use super::yaml::node::{Node, Value};
 use skep_model::secrecy;
+use skep_model::variables::VariableState;
 
 /// Deepest nesting of `${...}` in defaults.
 const DEPTH_MAX: usize = 16;

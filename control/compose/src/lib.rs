@@ -89,7 +89,7 @@ pub use value::{
     Environment, External, HealthTest, Hosts, Opaque, Pairs, Ratio, Scalar, Size, StringList,
     Ulimit, Variable,
 };
-pub use variable_uses::{UsePlace, VariableState, VariableUse, VariableUses};
+pub use variable_uses::VariableUses;
 pub use yaml::read::FILE_BYTES_MAX;
 pub use yaml::stored::read_printed;
 

@@ -6,9 +6,9 @@ use super::error::{ComposeError, Position};
 use super::model::{Content, Service, Stack};
 use super::section::Extensions;
 use super::value::{EnvFile, External, Scalar};
-use super::variable_uses::{UsePlace, VariableState};
 use super::yaml::node::Node;
 use super::{Dialect, Reading, Remarks, StackLayer, Surroundings, dotenv, encoding, envfile};
+use skep_model::variables::{UsePlace, VariableState};
 use std::collections::BTreeMap;
 
 /// The version of a file that specifies none.

@@ -1,87 +1,41 @@
 //! Records which variables a project reads for which of its keys, and whether they were set.
-//!
-//! Invariant: a record has names, and no value.
 
 use super::Dialect;
 use super::dotenv;
 use super::interpolate::{Lookup, substitute};
 use super::yaml::node::{Node, Value};
 use serde::{Deserialize, Serialize};
+use skep_model::variables::{UsePlace, VariableState, VariableUse};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The most records. Anchors can repeat one text very often.
 const USES_MAX: usize = 10_000;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum VariableState {
-    Set,
-    Empty,
-    /// It is not set, and the file says what holds then.
-    Defaulted,
-    Unset,
-    /// The name is that of an optional env file, which does not exist.
-    MissingFile,
-}
-
-impl VariableState {
-    pub(super) fn of(value: Option<&str>, if_unset: Self) -> Self {
-        match value {
-            None => if_unset,
-            Some("") => Self::Empty,
-            Some(_) => Self::Set,
+/// `path` leads from the top of a file to a text.
+fn place_of(path: &[&str], has_own_services: bool) -> UsePlace {
+    let service = match path {
+        ["services", service, ..] if has_own_services => Some((*service).to_owned()),
+        _ => None,
+    };
+    let rest = match path {
+        ["services", _, "deploy", rest @ ..] | ["services", _, rest @ ..] => rest,
+        _ => path,
+    };
+    let key = match rest.first().copied().unwrap_or_default() {
+        "env_file" => {
+            return UsePlace {
+                service,
+                ..UsePlace::in_environment("", None)
+            };
         }
-    }
-}
-
-/// Where the value of a variable goes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct UsePlace {
-    /// `None` if it may reach any service.
-    pub service: Option<String>,
-    /// A key of a service or of its `deploy`, or a section such as `configs`.
-    pub key: String,
-    /// The name of a service's variable, or of a label or a config.
-    pub entry: Option<String>,
-}
-
-impl UsePlace {
-    pub(super) fn in_environment(service: &str, entry: Option<&str>) -> Self {
-        Self {
-            service: Some(service.to_owned()),
-            key: "environment".to_owned(),
-            entry: entry.map(str::to_owned),
-        }
-    }
-
-    /// `path` leads from the top of a file to a text.
-    fn of(path: &[&str], has_own_services: bool) -> Self {
-        let service = match path {
-            ["services", service, ..] if has_own_services => Some((*service).to_owned()),
-            _ => None,
-        };
-        let rest = match path {
-            ["services", _, "deploy", rest @ ..] | ["services", _, rest @ ..] => rest,
-            _ => path,
-        };
-        let key = match rest.first().copied().unwrap_or_default() {
-            "env_file" => {
-                return Self {
-                    service,
-                    ..Self::in_environment("", None)
-                };
-            }
-            key => key,
-        };
-        let has_entries =
-            ["environment", "labels"].contains(&key) || path.first() == Some(&"configs");
-        let entry = rest.get(1).filter(|_| has_entries);
-        Self {
-            service,
-            key: key.to_owned(),
-            entry: entry.map(|entry| (*entry).to_owned()),
-        }
+        key => key,
+    };
+    let has_entries = ["environment", "labels"].contains(&key) || path.first() == Some(&"configs");
+    let entry = rest.get(1).filter(|_| has_entries);
+    UsePlace {
+        service,
+        key: key.to_owned(),
+        entry: entry.map(|entry| (*entry).to_owned()),
     }
 }
 
@@ -90,14 +44,6 @@ impl UsePlace {
 pub(super) struct Read {
     pub(super) name: String,
     pub(super) state: VariableState,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct VariableUse {
-    pub name: String,
-    pub state: VariableState,
-    pub place: UsePlace,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -130,11 +76,7 @@ impl VariableUses {
                         substitute(text, Dialect::Compose, lookup).unwrap_or_default();
                     expanded.hide_password(path.last().unwrap_or(&""), text);
                     for read in expanded.reads {
-                        self.add(
-                            &read.name,
-                            read.state,
-                            UsePlace::of(&path, has_own_services),
-                        );
+                        self.add(&read.name, read.state, place_of(&path, has_own_services));
                     }
                 }
                 Value::List(items) => {

@@ -25,6 +25,7 @@ pub(super) fn capture(state: &State, stack: &str) -> StackContent {
         networks: networks.map(|it| it.spec.clone()).collect(),
         files: files.collect(),
         services,
+        had_values: None,
     }
 }
 
@@ -55,6 +56,7 @@ pub(super) fn combine(
         services,
         networks,
         files,
+        had_values: None,
     }
 }
 

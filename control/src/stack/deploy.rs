@@ -21,6 +21,13 @@ pub(super) fn run(
     check_failover(transaction.state(), &deploy.services)?;
     warn_of_updates_at_site(transaction, &deploy.services);
     apply(transaction, deploy)?;
+    let had_values = variables::check(
+        evidence.state,
+        transaction.state(),
+        &stack,
+        &named,
+        &options,
+    )?;
     check_dependencies(transaction.state(), &named)?;
     container_names::check_within(transaction.state(), &stack, &named)?;
     match container_names::check_across(evidence.state, transaction.state(), &stack, &named) {
@@ -76,6 +83,9 @@ pub(super) fn run(
                 .iter()
                 .any(|name| ServiceData::of_removed(evidence.state, name).is_some());
         }
+    }
+    if let Some(content) = history.contents.get_mut(&history.record.rollout.revision) {
+        content.had_values = had_values;
     }
     match history.store(transaction) {
         // A full history must not keep a fix from being deployed.

@@ -11,6 +11,7 @@
 //! | `changes`, `revision_changes` | name what a deploy changes, and what each revision has changed |
 //! | `content`, `history` | what a revision holds, and which revisions are kept |
 //! | `releases`, `moved_data` | the guards against an older bundle, and against a start on other data |
+//! | `variables` | the guard against a value that an unset variable empties |
 //! | `container_names` | the guard against two containers of one name |
 //! | `moved_containers` | names the containers that a move to another node has left behind |
 //! | `progress` | judges each slot, and each service |
@@ -44,6 +45,7 @@ mod supervisor;
 mod transaction;
 mod update;
 mod update_data;
+pub mod variables;
 mod watch;
 mod whole_project;
 

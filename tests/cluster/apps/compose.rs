@@ -207,6 +207,29 @@ fn a_habit_of_compose_starts_no_second_database() {
 }
 
 #[test]
+fn no_way_to_deploy_empties_a_password_because_dot_env_is_missing() {
+    let service = format!("{SLEEP}, environment: ['URL=db://me:${{PASSWORD}}@db']");
+    let owner = owner_of(0, &format!("services: {{db: {{{service}}}}}"));
+    owner.write(".env", "PASSWORD=hush");
+    owner.skep("compose up -d").ok();
+    std::fs::remove_file(owner.path(".env")).unwrap();
+    owner.skep("bundle create --compose -o shop.skep").ok();
+    for line in [
+        "compose up -d",
+        "up",
+        "stack deploy --compose",
+        "bundle deploy shop.skep",
+    ] {
+        owner.skep(line).fails_with("not set: PASSWORD");
+    }
+    let variables = || owner.skep("compose exec db env").ok().to_owned();
+    assert!(variables().contains("URL=db://me:hush@db"));
+    owner.write(".env", "PASSWORD=");
+    owner.skep("compose up -d").ok();
+    assert!(variables().contains("URL=db://me:@db"));
+}
+
+#[test]
 fn a_board_stops_and_boots_in_order_and_leaves_a_stopped_service_stopped() {
     // The database is slow to start, and the web server slow to stop.
     let script = |name: &str, before_start: &str, before_stop: &str| {

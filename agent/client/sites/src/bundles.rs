@@ -3,7 +3,7 @@
 use crate::directory::{Directory, failed};
 use crate::project::Packed;
 use crate::release::Secrecy;
-use crate::{leaks, settings, unset};
+use crate::{leaks, settings};
 use skep_bundle::passphrase::decrypt_with_any;
 use skep_bundle::stack_file::{self, StackFile};
 use skep_channel::{BLOBS_DIR, digest_of, has_digest};
@@ -11,6 +11,7 @@ use skep_compose::VariableUses;
 use skep_console::draft;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::units::human_size;
+use skep_control::stack::variables::had_values;
 use skep_images::bundle::{Bundle, create_delta};
 use skep_model::site::{Blob, Delta};
 use skep_site_control::{Release, Roster, Settings};
@@ -127,7 +128,10 @@ impl<'a> NewRelease<'a> {
             Some(packed) => Some(packed.uses.clone()),
             None => stack_file::recorded_uses(bundle.stack()?),
         };
-        release.had_values = uses.as_ref().map(unset::had_values).or(known.had_values);
+        release.had_values = uses
+            .as_ref()
+            .map(|uses| had_values(uses.iter()))
+            .or(known.had_values);
         release.deltas = known.deltas;
         release.bundle = blob;
         let bases = directory.roster.bases();

@@ -3,60 +3,11 @@
 
 use crate::plan::{Group, Orders, Plan, ServiceChange, ServicePlan};
 use crate::some_sites;
-use skep_compose::{UsePlace, VariableState, VariableUse, VariableUses};
+use skep_compose::VariableUses;
 use skep_console::exit::{CliResult, Exit};
-use skep_control::stack::Detail;
+use skep_control::stack::variables::{lost_detail, may_have_been_set};
+use skep_model::variables::{VariableState, VariableUse};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The keys of a Compose file that a plan names in the same way.
-const PLANNED_KEYS: [&str; 13] = [
-    "command",
-    "configs",
-    "entrypoint",
-    "environment",
-    "healthcheck",
-    "hostname",
-    "image",
-    "labels",
-    "ports",
-    "secrets",
-    "user",
-    "volumes",
-    "working_dir",
-];
-
-/// Returns whether each variable has a value, for the comparison with a later release.
-pub(crate) fn had_values(uses: &VariableUses) -> BTreeMap<String, bool> {
-    let mut had = BTreeMap::new();
-    for used in uses.iter() {
-        *had.entry(used.name.clone()).or_default() |= used.state == VariableState::Set;
-    }
-    had
-}
-
-fn is_at(place: &UsePlace, detail: &Detail) -> bool {
-    if PLANNED_KEYS.contains(&place.key.as_str()) {
-        return place.key == detail.key && (place.entry.is_none() || place.entry == detail.entry);
-    }
-    // The other keys become settings with other names, or labels of skep's own.
-    let is_own_label = |entry: &String| entry.starts_with("skep.");
-    !PLANNED_KEYS.contains(&detail.key) && detail.key != "files"
-        || detail.entry.as_ref().is_some_and(is_own_label)
-}
-
-/// Returns whether the sites' release may have had a value where this one has none. `had` is `None` if
-/// that release has no record of its variables.
-fn may_have_been_set(used: &VariableUse, had: Option<&BTreeMap<String, bool>>) -> bool {
-    match had {
-        // A new variable without a default may be an old one under another name.
-        Some(had) => had
-            .get(&used.name)
-            .copied()
-            .unwrap_or(used.state == VariableState::Unset),
-        // An image is new in most releases, whatever the arguments of its build are.
-        None => used.place.key != "build",
-    }
-}
 
 /// Returns the words for what a service would lose, because the variable of `used` is not set.
 fn loss(
@@ -64,9 +15,6 @@ fn loss(
     service: &ServicePlan,
     had: Option<&BTreeMap<String, bool>>,
 ) -> Option<String> {
-    let was_set = may_have_been_set(used, had);
-    // A value that the sites are known to have is lost too if its service or its entry is renamed.
-    let is_known = had.is_some_and(|had| had.get(&used.name) == Some(&true));
     let place = &used.place;
     if place
         .service
@@ -76,16 +24,10 @@ fn loss(
         return None;
     }
     if place.key == "build" {
-        let is_lost = was_set && service.change == ServiceChange::NewImage;
+        let is_lost = may_have_been_set(used, had) && service.change == ServiceChange::NewImage;
         return is_lost.then(|| "new image".to_owned());
     }
-    let mut details = service.details.iter();
-    let lost = details.find(|detail| {
-        is_at(place, detail)
-            && (is_known || !detail.is_added)
-            && (was_set || detail.is_lost && place.entry.is_some())
-    });
-    lost.map(|detail| detail.phrase.clone())
+    lost_detail(used, &service.details, had).map(|detail| detail.phrase.clone())
 }
 
 fn losses(group: &Group, before: &Orders, used: &VariableUse) -> Vec<String> {

@@ -17,6 +17,7 @@ mod service;
 pub mod stack;
 mod stopped;
 pub mod updates;
+pub mod variables;
 
 pub use autoscale::*;
 pub use compose::*;

@@ -62,6 +62,9 @@ pub struct DeployOptions {
     /// leader then leaves a step that has started in place, with the services that are tied to it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_steps: bool,
+    /// The variables that the stack's files have read.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub variables: Vec<variables::VariableUse>,
 }
 
 /// Begins the source of a stack's revision that `backup restore` has deployed.
@@ -245,6 +248,9 @@ pub struct StackContent {
     pub services: Vec<ServiceSpec>,
     pub networks: Vec<NetworkSpec>,
     pub files: BTreeSet<StackFile>,
+    /// `None` if no deploy has told the leader.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub had_values: Option<variables::HadValues>,
 }
 
 impl StackContent {

@@ -29,7 +29,7 @@ use crate::sources::{ComputerOptions, ThisComputer};
 use crate::swarm::all_volumes;
 use from_docker::Move;
 use obstacles::Obstacles;
-use skep_bundle::passphrase;
+use skep_bundle::{passphrase, stack_file};
 use skep_client::Client;
 use skep_compose::{BundleSettings, IMAGE_LABEL, Service};
 use skep_console::exit::{self, CliResult, Exit};
@@ -270,8 +270,9 @@ fn send(
         secrets = Some(encrypted);
         request.passphrases = vec![passphrase];
     }
+    let stack_file = stack_file::with_uses(contents.stack_file.clone(), &project.variable_uses());
     let cargo = Cargo {
-        stack_file: &contents.stack_file,
+        stack_file: &stack_file,
         secrets: secrets.as_deref(),
         images: &chosen,
     };

@@ -10,7 +10,7 @@ use crate::service::WaitOptions;
 use skep_bundle::{pin, specs};
 use skep_client::Client;
 use skep_client::filters::Filters;
-use skep_compose::{IMAGE_LABEL, Specs};
+use skep_compose::{IMAGE_LABEL, Specs, VariableUses};
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::progress;
 use skep_model::stack::{DeployOptions, StackReport};
@@ -28,6 +28,7 @@ pub(crate) struct Definition {
     pub(crate) rotates_files: bool,
     /// What the stack's history shows as the revision's source.
     pub(crate) source: String,
+    pub(crate) variables: VariableUses,
 }
 
 /// A stack on its way to the daemon.
@@ -178,6 +179,7 @@ impl<'a> Deployment<'a> {
         options.rollback_on_failure = self.options.rolls_back_on_failure;
         options.rotate = self.definition.rotates_files;
         options.source.clone_from(&self.definition.source);
+        options.variables = self.definition.variables.iter().cloned().collect();
         let mut body = Deploy {
             sealed_secrets: self.definition.sealed_secrets.clone(),
             options,

@@ -76,6 +76,7 @@ pub fn prepare(
     };
     check_keys(&project.loaded)?;
     let files = project_files::prepare_deploy(client, &mut project, &stack, sends_files)?;
+    let variables = project.variable_uses();
     let mut loaded = project.loaded;
     check_built_images(client, &stack, &mut loaded)?;
     let mut specs = loaded
@@ -92,6 +93,7 @@ pub fn prepare(
             sealed_secrets: None,
             rotates_files: loaded.stack.is_compose(),
             source: "stack deploy".to_owned(),
+            variables,
         },
         files: files.unwrap_or_default(),
     })

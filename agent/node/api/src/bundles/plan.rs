@@ -10,7 +10,7 @@ use skep_backend::Backend;
 use skep_base::error::Kind;
 use skep_base::threads::unblock;
 use skep_bundle::passphrase::{self, Secrets};
-use skep_bundle::stack_file::{BundledSecret, StackFile};
+use skep_bundle::stack_file::{BundledSecret, StackFile, recorded_uses};
 use skep_bundle::{pin, specs};
 use skep_compose::{BundleSettings, Specs};
 use skep_images::bundle::BundleHead;
@@ -47,6 +47,8 @@ impl<'a, B: Backend> Plan<'a, B> {
         is_signed: bool,
     ) -> Result<Self, Failure> {
         let text = head.stack().map_err(failure)?.to_vec();
+        // The owner's computer has compared a site's order with what the site had.
+        let uses = recorded_uses(&text).filter(|_| request.origin != BundleOrigin::Order);
         let asked = request.clone();
         let read = unblock(move || {
             let file = match &asked.values {
@@ -67,6 +69,7 @@ impl<'a, B: Backend> Plan<'a, B> {
             unresolved: BTreeSet::new(),
         };
         let mut options = plan.options(&settings, request, is_signed)?;
+        options.variables = uses.unwrap_or_default().iter().cloned().collect();
         if request.stack.is_none() && settings.stack.is_none() {
             plan.warn_of_new_stack().await?;
         }

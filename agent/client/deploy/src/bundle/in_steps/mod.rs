@@ -57,6 +57,7 @@ pub(super) fn deploy(
         // An unattended deploy has no operator to rename an edited file.
         rotates_files: true,
         source: format!("bundle {file_name}"),
+        variables: skep_bundle::stack_file::recorded_uses(bundle.stack()?).unwrap_or_default(),
     };
     let stack_options = stack::Options {
         prunes: options.prunes.unwrap_or(file.settings.prune),
