@@ -18,6 +18,7 @@ pub(super) fn evaluate(
 ) -> Outcome {
     files.revisions.clear();
     files.earlier.clear();
+    files.services = state.project_services(stack);
     check(stack, &files)?;
     let earlier: Option<ProjectFiles> = state.record(stack);
     let mut changes = Vec::new();

@@ -14,6 +14,7 @@
 //! | `variables` | the guard against a value that an unset variable empties |
 //! | `container_names` | the guard against two containers of one name |
 //! | `moved_containers` | names the containers that a move to another node has left behind |
+//! | `origins` | says where each project has come from |
 //! | `progress` | judges each slot, and each service |
 //! | `watch`, `supervisor` | decide a revision's outcome, record it, and roll back |
 //!
@@ -36,6 +37,7 @@ mod history;
 mod moved_containers;
 mod moved_data;
 mod offline;
+mod origins;
 mod progress;
 mod rehearsal;
 mod releases;
@@ -56,6 +58,7 @@ pub use difference::Detail;
 pub use history::{is_changed_by_hand, is_stopped_by_hand};
 pub use moved_data::{data_targets, has_data};
 pub use offline::{check, escape_templates};
+pub use origins::origins;
 pub(crate) use progress::Evidence;
 pub use progress::progress;
 pub(crate) use progress::unhealthy_services;

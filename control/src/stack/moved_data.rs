@@ -7,8 +7,9 @@ use crate::request::mount_sources::mounts;
 use crate::state::State;
 use crate::state::revise::leaves_data;
 use crate::volumes::VolumeRecord;
-use crate::volumes::data::{ServiceData, all_kept_volumes, holder, repository};
+use crate::volumes::data::{ServiceData, all_kept_volumes, holder};
 use skep_model::error::ApiError;
+use skep_model::origin::repository;
 use skep_model::replication::{ReplicatedVolume, keeps_volumes, replicate_options};
 use skep_model::stack::DeployOptions;
 use skep_model::{

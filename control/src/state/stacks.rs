@@ -2,6 +2,7 @@
 
 use super::records::{BUNDLE_PASSPHRASE, Record, RecordKind, STACK, STACK_CONTENT};
 use super::*;
+use skep_model::origin::ProjectServices;
 use skep_model::stack::{BundlePassphrase, StackContent, StackHistory};
 use skep_model::updates::{ProjectUpdates, Protection, Update, UpdateStage};
 
@@ -42,6 +43,19 @@ impl State {
     pub(crate) fn revision_services(&self, stack: &str) -> impl Iterator<Item = &Service> {
         let services = self.stack_services(stack);
         services.filter(|service| !skep_model::is_one_off(&service.spec.labels))
+    }
+
+    /// Returns none for a stack that is down.
+    pub(crate) fn project_services(&self, stack: &str) -> ProjectServices {
+        let mut services = ProjectServices::default();
+        let prefix = format!("{stack}_");
+        for Service { spec, .. } in self.revision_services(stack) {
+            let image = spec.labels.get(skep_model::labels::IMAGE_LABEL);
+            let image = image.unwrap_or(&spec.task_template.container_spec.image);
+            let key = spec.name.strip_prefix(&prefix).unwrap_or(&spec.name);
+            services.add(stack, key, image);
+        }
+        services
     }
 
     /// Returns a service's spec without what changes between two deploys of one file.

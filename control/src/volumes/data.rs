@@ -10,6 +10,7 @@ use crate::state::State;
 use crate::state::records::{Record, RecordKind, SERVICE_DATA};
 use crate::state::revise::leaves_data;
 use serde::{Deserialize, Serialize};
+use skep_model::origin::repository;
 use skep_model::*;
 use std::collections::BTreeSet;
 
@@ -254,15 +255,6 @@ pub(crate) fn all_kept_volumes<'a>(state: &'a State, service: &str) -> BTreeSet<
     let all = local.chain(replicated);
     all.filter(|name| is_kept_volume_of(service, name) && holder(state, name).is_some())
         .collect()
-}
-
-/// Returns an image's name without its tag and digest.
-pub(crate) fn repository(image: &str) -> &str {
-    let name = image.split('@').next().unwrap_or_default();
-    match name.rsplit_once(':') {
-        Some((repository, tag)) if !tag.contains('/') => repository,
-        _ => name,
-    }
 }
 
 /// Returns true if the service has data that a release may change.

@@ -194,16 +194,43 @@ fn a_habit_of_compose_starts_no_second_database() {
         .skep("compose -p second up -d")
         .fails_with("the container name db is already in use by service shop_db");
     assert_eq!(owner.skep("service ls --format {{.Name}}").ok(), "shop_db");
+}
 
-    let project = format!("services: {{db: {{{SLEEP}, container_name: db}}}}");
-    owner.write("copy/shop/compose.yaml", &project);
-    let from_copy = "compose -f copy/shop/compose.yaml up -d";
-    for is_news in [true, false] {
-        let deployed = owner.skep(from_copy);
-        deployed.ok();
-        let is_warned = deployed.err.contains("project shop was last deployed from");
-        assert_eq!(is_warned, is_news, "{deployed}");
+#[test]
+fn a_slip_of_the_directory_destroys_no_project() {
+    let project = |service: &str| {
+        format!(
+            "services: {{{service}: {{{SLEEP}, volumes: ['data:/data']}}}}\nvolumes: {{data: }}"
+        )
+    };
+    let owner = owner_of(0, "");
+    let compose =
+        |dir: &str, verb: &str| owner.skep(&format!("compose -f {dir}/compose.yaml {verb}"));
+    owner.write("live/till/compose.yaml", &project("db"));
+    owner.write("checkout/till/compose.yaml", &project("db"));
+    owner.write("experiments/till/compose.yaml", &project("toy"));
+    compose("checkout/till", "up -d").ok();
+    compose("live/till", "up -d").ok();
+    compose("live/till", "exec db touch /data/sales").ok();
+    for verb in ["down -v", "up -d", "stop", "rm -fsv", "rollback"] {
+        compose("experiments/till", verb).fails_with("is another application");
     }
+    for line in ["down -f", "up -f", "stack deploy --compose -c"] {
+        owner
+            .skep(&format!("{line} experiments/till/compose.yaml"))
+            .fails_with("is another application");
+    }
+
+    compose("live/till", "down").ok();
+    compose("experiments/till", "down -v").fails_with("is another application");
+    std::fs::rename(owner.path("live/till"), owner.path("live/kiosk")).unwrap();
+    compose("live/kiosk", "up -d").fails_with("`name: till`");
+    owner.write(
+        "live/kiosk/compose.yaml",
+        &format!("name: till\n{}", project("db")),
+    );
+    compose("live/kiosk", "up -d").ok();
+    compose("live/kiosk", "exec db test -e /data/sales").ok();
 }
 
 #[test]

@@ -342,7 +342,6 @@ fn edits_around_a_named_volume_are_refused_or_get_a_warning() {
     an_option_that_an_existing_volume_lacks_is_refused(&shop);
     a_read_only_release_does_not_hide_the_data_from_a_later_rename(&mut shop);
     a_one_off_does_not_take_the_till_past_the_refusal_of_a_renamed_volume(&mut shop);
-    a_project_under_another_name_is_warned_of_its_former_volume(&shop);
     a_dropped_services_volume_does_not_hold_up_the_others_after_down(&shop);
 }
 
@@ -395,14 +394,6 @@ fn a_one_off_does_not_take_the_till_past_the_refusal_of_a_renamed_volume(shop: &
     }
     shop.project.directory = directory;
     shop.edit();
-}
-
-/// Needs a project that is down.
-fn a_project_under_another_name_is_warned_of_its_former_volume(shop: &Shop) {
-    let renamed = shop.skep("compose -p bistro up -d");
-    renamed.ok();
-    assert!(renamed.err.contains("`name: shop`"), "{renamed}");
-    shop.skep("compose -p bistro down -v").ok();
 }
 
 fn a_dropped_services_volume_does_not_hold_up_the_others_after_down(shop: &Shop) {

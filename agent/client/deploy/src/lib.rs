@@ -14,6 +14,7 @@ pub mod bundle;
 pub mod compose;
 mod look;
 pub mod names;
+pub mod origin;
 mod plan;
 pub mod project;
 mod project_files;

@@ -27,6 +27,8 @@ pub struct Project {
     pub dir: PathBuf,
     /// The requested name, or else the one that Compose gives the project if it has that meaning.
     pub name: Option<String>,
+    /// Neither a flag, a variable nor the files have chosen that name.
+    pub is_named_by_directory: bool,
     pub environment: Environment,
     /// The files of variables that were read for it.
     pub env_files: Vec<PathBuf>,
@@ -114,12 +116,14 @@ impl Project {
         let dialect = is_compose.then_some(Dialect::Compose).or(header.dialect);
         let variables = &mut context.environment;
         let profiles = reading.profiles.join(",");
+        let mut is_named_by_directory = false;
         if dialect == Some(Dialect::Compose) {
             let chosen = variables
                 .get(NAME_VARIABLE)
                 .filter(|text| !text.is_empty())
                 .cloned()
                 .or(header.name);
+            is_named_by_directory = name.is_none() && chosen.is_none();
             let of_dir = || Some(dir.file_name()?.to_string_lossy().into_owned());
             name = name.or_else(|| project_name(&chosen.or_else(of_dir)?));
             variables.extend(name.clone().map(|name| (NAME_VARIABLE.to_owned(), name)));
@@ -153,13 +157,7 @@ impl Project {
             .iter()
             .filter_map(|(path, text)| Some((PathBuf::from(path), text.as_ref().err()?.clone())))
             .collect();
-        let warnings = &mut loaded.remarks.warnings;
-        warnings.retain(|text| {
-            reading.explains_choices || !text.starts_with(skep_compose::INACTIVE_WARNING)
-        });
-        if !reading.is_quiet {
-            print_warnings(&loaded.remarks.warnings);
-        }
+        print_remarks(&mut loaded, reading);
         let mut env_files = env_files_among(texts.keys(), &loaded);
         env_files.extend(chosen_env_files.iter().map(PathBuf::from));
         let names = files.iter().map(|file| &file.name).chain(texts.keys());
@@ -174,6 +172,7 @@ impl Project {
             loaded,
             dir,
             name,
+            is_named_by_directory,
             environment,
             env_files,
             unread_files,
@@ -360,6 +359,16 @@ fn read_context(
     }
     print_warnings(&warnings);
     Ok((context, header))
+}
+
+fn print_remarks(loaded: &mut Loaded, reading: Reading<'_>) {
+    let warnings = &mut loaded.remarks.warnings;
+    warnings.retain(|text| {
+        reading.explains_choices || !text.starts_with(skep_compose::INACTIVE_WARNING)
+    });
+    if !reading.is_quiet {
+        print_warnings(warnings);
+    }
 }
 
 fn print_warnings(warnings: &[String]) {

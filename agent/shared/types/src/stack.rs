@@ -69,9 +69,9 @@ pub struct Stack {
     /// What each revision has changed. Only with `changes=1`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub changes: Option<Vec<RevisionChanges>>,
-    /// Where the project was on the computer that last deployed it. Only with `directory=1`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub directory: Option<String>,
+    /// The project's origin or, if the fleet lacks the project, those of the others. Only with `origins=1`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub origins: Vec<skep_model::origin::ProjectOrigin>,
 }
 
 impl Stack {

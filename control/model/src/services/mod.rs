@@ -11,6 +11,7 @@ mod fence;
 mod file;
 mod hooks;
 mod lasting;
+pub mod origin;
 mod release_number;
 pub mod revision_diff;
 mod service;

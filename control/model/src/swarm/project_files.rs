@@ -3,6 +3,7 @@
 //! Invariant: they have passwords, so no route returns them apart from that of a backup.
 
 use crate::NodeId;
+use crate::origin::ProjectServices;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
@@ -30,6 +31,9 @@ pub struct ProjectFiles {
     pub mounted: BTreeSet<String>,
     /// The arguments of skep that deploy these files in the project's directory.
     pub command: Vec<String>,
+    /// The services that the project had then. The leader sets them.
+    #[serde(skip_serializing_if = "ProjectServices::is_empty")]
+    pub services: ProjectServices,
     /// The project's revisions that were deployed from these files. The leader sets them.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub revisions: BTreeSet<u64>,

@@ -1,6 +1,7 @@
 //! The routes of whole stacks, which Docker lacks.
 
 use crate::{Client, Query, RequestResult, percent_encode};
+use skep_model::origin::ProjectOrigin;
 use skep_model::project_files::ProjectFiles;
 use skep_model::stack::StackReport;
 use skep_model::updates::ImageStatus;
@@ -25,10 +26,10 @@ impl Client {
         Ok(stack.updates.unwrap_or_default())
     }
 
-    /// Returns the directory from which a project was last deployed, if the fleet knows it.
-    pub fn stack_directory(&self, stack: &str) -> RequestResult<Option<String>> {
-        let stack: Stack = self.get_as(&stack_path(stack, "?directory=1"))?;
-        Ok(stack.directory)
+    /// Returns the origin of a project or, if the fleet lacks it, those of the others.
+    pub fn project_origins(&self, stack: &str) -> RequestResult<Vec<ProjectOrigin>> {
+        let stack: Stack = self.get_as(&stack_path(stack, "?origins=1"))?;
+        Ok(stack.origins)
     }
 
     /// It is empty for an unknown stack.

@@ -17,7 +17,7 @@ use skep_deploy::names::{check_name, full_name};
 use skep_deploy::project::{self, Options, Target};
 use skep_deploy::rollout::Screen;
 use skep_deploy::sources::ComputerOptions;
-use skep_deploy::{stack, swarm, urls};
+use skep_deploy::{origin, stack, swarm, urls};
 use skep_project::{Project, Reading};
 use skep_types::bundle::BundleOrigin;
 use skep_types::node::Node;
@@ -131,6 +131,7 @@ fn up(inv: &Invocation) -> CliResult {
     exit::warn(&format!("Stack {name} on {}", inv.client.host()));
     project.prepare(&name)?;
     let mut target = Target::survey(&inv.client, &name, false)?;
+    target.check_origin(&project)?;
     check_operand(&inv.client, &selection, "up")?;
     confirm_removals(&project, &target)?;
     let options = Options {
@@ -173,15 +174,18 @@ fn confirm_removals(project: &Project, target: &Target) -> CliResult {
 
 fn down(inv: &Invocation) -> CliResult {
     let selection = Selection::from_flags(inv);
-    let name = match selection.operand {
-        Some(name) => name.clone(),
+    let (project, name) = match selection.operand {
+        Some(name) => (None, name.clone()),
         None => {
-            let (_, name) = load_project(&selection, None, true)?;
-            name
+            let (project, name) = load_project(&selection, None, true)?;
+            (Some(project), name)
         }
     };
     exit::warn(&format!("Stack {name} on {}", inv.client.host()));
     let nodes = swarm::nodes(&inv.client)?;
+    if let Some(project) = project.filter(|_| !nodes.is_empty()) {
+        origin::check(&inv.client, &project)?;
+    }
     check_operand(&inv.client, &selection, "down")?;
     let tasks = inv.client.tasks(&Filters::of_stack(&name))?;
     stack::remove(&inv.client, std::slice::from_ref(&name), true)?;

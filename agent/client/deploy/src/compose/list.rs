@@ -23,7 +23,7 @@ pub struct Selected {
     pub containers: Vec<Container>,
     /// The fleet has no leader, so only the containers can be asked, and not their services.
     pub is_leaderless: bool,
-    scope: Scope,
+    pub(super) scope: Scope,
 }
 
 #[derive(Default)]

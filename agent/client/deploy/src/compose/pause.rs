@@ -55,7 +55,11 @@ impl Compose<'_> {
         action: &str,
         change: impl Fn(&str) -> RequestResult<()> + Sync,
     ) -> CliResult {
-        let mut containers = self.select(named)?.containers;
+        let selected = self.select(named)?;
+        if !selected.is_leaderless && !selected.containers.is_empty() {
+            selected.scope.check_origin(self.client)?;
+        }
+        let mut containers = selected.containers;
         // As under Compose, a container that is in the wanted state already is an error of its node.
         containers.retain(|container| container.is_running() || container.state == RunState::Dead);
         let failures = ask_each(&containers, |container| {

@@ -6,6 +6,7 @@ use super::leaderless;
 use crate::names::{check_name, full_name};
 use crate::project::Target;
 use crate::swarm::explain_docker;
+use skep_client::Client;
 use skep_client::host::env_var;
 use skep_console::exit::{CliResult, Exit};
 use skep_console::sys;
@@ -94,6 +95,13 @@ impl Compose<'_> {
         Ok(Scope::find(&self.project, &[])?.name)
     }
 
+    /// Like [`Self::project_name`], for a verb that changes the project.
+    pub fn name_to_change(&self) -> CliResult<String> {
+        let scope = Scope::find(&self.project, &[])?;
+        scope.check_origin(self.client)?;
+        Ok(scope.name)
+    }
+
     /// Begins a verb that only reads what the project runs.
     pub(super) fn open_to_read(&self, named: &[String]) -> CliResult<(Scope, DeployedProject)> {
         let scope = Scope::find(&self.project, named)?;
@@ -117,6 +125,7 @@ impl Compose<'_> {
             // The leader reports when the project's services have started or stopped.
             let stack = self.client.inspect_stack(&scope.name);
             stack.map_err(|error| explain_docker(self.client, error))?;
+            scope.check_origin(self.client)?;
         }
         Ok((scope, deployed))
     }
@@ -129,6 +138,7 @@ impl Compose<'_> {
         let _ = sys::without_signals(|| self.client.api_version());
         project.prepare(&name)?;
         let target = Target::survey(self.client, &name, self.is_dry_run)?;
+        target.check_origin(&project)?;
         Ok((project, target))
     }
 }
@@ -180,6 +190,11 @@ impl Scope {
             Some(unknown) => Err(no_such_service(unknown)),
             None => Ok(scope),
         }
+    }
+
+    pub(super) fn check_origin(&self, client: &Client) -> CliResult {
+        let mut files = self.files.iter();
+        files.try_for_each(|files| crate::origin::check(client, files))
     }
 
     /// Without files, only the swarm's services show that a name is wrong.

@@ -11,9 +11,7 @@
 mod from_docker;
 mod kept_files;
 mod logins;
-mod namesake;
 mod obstacles;
-mod renamed;
 mod target;
 mod upload;
 
@@ -223,11 +221,6 @@ fn send(
 
     let mut specs = contents.specs.services.iter().collect::<Vec<_>>();
     specs.retain(|spec| services.contains(&spec.name));
-    if is_compose && target.services.is_empty() {
-        renamed::warn_of_former_name(&target.client, &target.stack, &project.dir, &specs)?;
-    } else if is_compose {
-        namesake::warn_of_other_directory(&target.client, &target.stack, &project.dir)?;
-    }
     target.warn_of_memory_limits(&specs)?;
     let names = specs.iter().filter_map(|spec| spec.labels.get(IMAGE_LABEL));
     let names = &names.cloned().collect() - &assumed_images;

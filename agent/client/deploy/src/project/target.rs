@@ -10,6 +10,7 @@ use skep_console::text::printable;
 use skep_images::bundle::{ImageVariant, Recipient, Source, variants};
 use skep_images::{Descriptor, Digest, Error, Kind, Platform, Reference, Result};
 use skep_model::{ServiceSpec, is_one_off};
+use skep_project::Project;
 use skep_project::images::{Fleet, Release};
 use skep_types::bundle::{LatestLoad, StackImage};
 use skep_types::image::image_in_spec;
@@ -114,6 +115,14 @@ impl Target {
             gathered: OnceCell::new(),
             wants_whole_layers: false,
         })
+    }
+
+    /// Refuses a project that the fleet's record shows to be mistaken for another.
+    pub fn check_origin(&self, project: &Project) -> CliResult {
+        if self.nodes.is_empty() {
+            return Ok(());
+        }
+        crate::origin::check(&self.client, project)
     }
 
     pub fn service(&self, name: &str) -> Option<&Service> {

@@ -75,6 +75,7 @@ pub fn prepare(
         ));
     };
     check_keys(&project.loaded)?;
+    crate::origin::check(client, &project)?;
     let files = project_files::prepare_deploy(client, &mut project, &stack, sends_files)?;
     let variables = project.variable_uses();
     let mut loaded = project.loaded;

@@ -12,7 +12,6 @@ use crate::proxy;
 use skep_backend::{Peers, Stacks, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_bundle::passphrase::PASSPHRASE_BYTES_MAX;
-use skep_model::project_files::ProjectFiles;
 use skep_model::stack::{StackDeploy, StackHistory, StackRequest};
 use skep_model::{FileKind, FileSpec};
 use skep_registry::Login;
@@ -45,7 +44,7 @@ async fn inspect<B: SwarmView>(call: Call<B>) -> Result<Reply> {
     // A deploy polls this route, so the revisions' specs are compared only on request.
     let with_changes = call.query.flag("changes");
     let with_updates = call.query.flag("updates");
-    let with_directory = call.query.flag("directory");
+    let with_origins = call.query.flag("origins");
     let wall = crate::time::now();
     let is_trusted = call.origin.is_trusted();
     let stack = read_state(&call.node, move |view| {
@@ -61,8 +60,14 @@ async fn inspect<B: SwarmView>(call: Call<B>) -> Result<Reply> {
             ))
         });
         let missed_points = missed.collect();
-        let files = (with_directory && is_trusted).then(|| view.state().record(&name));
-        let files: Option<ProjectFiles> = files.flatten();
+        let mut origins = Vec::new();
+        if with_origins {
+            origins = skep_control::stack::origins(view.state(), &name);
+        }
+        // A path of the owner's computer is for admins alone.
+        for origin in origins.iter_mut().filter(|_| !is_trusted) {
+            origin.directory.clear();
+        }
         Ok(Stack {
             history,
             services,
@@ -74,7 +79,7 @@ async fn inspect<B: SwarmView>(call: Call<B>) -> Result<Reply> {
             has_restore_points: !attempts.is_empty()
                 && attempts.values().all(|attempt| attempt.missed.is_none()),
             missed_points,
-            directory: files.map(|files| files.directory.path),
+            origins,
             updates: with_updates.then(|| skep_control::updates::statuses(view, &name, wall)),
             changes: with_changes
                 .then(|| skep_control::stack::revision_changes(view.state(), &name, is_trusted)),

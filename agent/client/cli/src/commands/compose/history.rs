@@ -89,7 +89,7 @@ fn row(entry: &Entry) -> Value {
 
 fn roll_back(inv: &Invocation) -> CliResult {
     let compose = compose_with_quiet(inv);
-    let project = compose.project_name()?;
+    let project = compose.name_to_change()?;
     let ways_back = WaysBack {
         stack: &project,
         is_project: true,
