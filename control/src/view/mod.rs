@@ -457,6 +457,15 @@ impl<'a> View<'a> {
     pub fn catalog(&self) -> &'a dyn CatalogSource {
         self.catalog
     }
+    /// Returns true if the swarm has a service of this name. Works on any node, with or without a leader.
+    pub fn has_service(&self, name: &str) -> bool {
+        let mut directory = self
+            .cluster_info
+            .iter()
+            .flat_map(|info| info.directory.iter());
+        self.state.service_named(name).is_some() || directory.any(|entry| entry.name == name)
+    }
+
     /// Returns a service's VIP on a network. Also works on workers.
     pub fn virtual_ip(&self, service: &ServiceId, network: &NetworkId) -> Option<IpAddr> {
         let mut directory = self.cluster_info?.directory.iter();

@@ -194,6 +194,18 @@ fn a_habit_of_compose_starts_no_second_database() {
         .skep("compose -p second up -d")
         .fails_with("the container name db is already in use by service shop_db");
     assert_eq!(owner.skep("service ls --format {{.Name}}").ok(), "shop_db");
+
+    let as_docker = "create --name twin -l com.docker.compose.project=shop \
+        -l com.docker.compose.service=db -l com.docker.compose.config-hash=1 busybox true";
+    owner.skep(as_docker).fails_with("would be a second copy");
+    owner.skep("compose -p shop down").ok();
+    until("the node knows that the service is gone", || {
+        (owner.skep(as_docker).code == 0).then_some(())
+    });
+    owner.write("compose.yaml", &format!("services: {{db: {{{SLEEP}}}}}"));
+    owner
+        .skep("compose up -d")
+        .fails_with("has made the container twin");
 }
 
 #[test]

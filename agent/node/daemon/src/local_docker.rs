@@ -14,7 +14,7 @@ use skep_base::error::{Error, Result};
 use skep_client::{Client, Response};
 use skep_executor::Executor;
 use skep_images::Reference;
-use skep_model::Labels;
+use skep_model::{Labels, PROJECT_LABEL};
 use skep_types::container::Port;
 use skep_types::local_docker::{DockerContainer, DockerMount, DockerQuery, DockerSurvey};
 use skep_types::network::Network;
@@ -28,7 +28,6 @@ use std::path::{Path, PathBuf};
 const DEFAULT_SOCKET: &str = "/var/run/docker.sock";
 const DEFAULT_DATA_ROOT: &str = "/var/lib/docker";
 const SETTINGS_FILE: &str = "/etc/docker/daemon.json";
-const PROJECT_LABEL: &str = "com.docker.compose.project";
 
 pub(crate) struct LocalDocker {
     daemon: Daemon,

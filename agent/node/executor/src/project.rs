@@ -1,7 +1,7 @@
 //! Tells whether a container belongs to a Compose project. No I/O.
 
-use skep_model::{CONTAINER_NAME_LABEL, ContainerCreate};
-use skep_oci::task::{ONE_OFF_CONTAINER_LABEL, PROJECT_LABEL};
+use skep_model::{CONTAINER_NAME_LABEL, ContainerCreate, PROJECT_LABEL};
+use skep_oci::task::ONE_OFF_CONTAINER_LABEL;
 
 /// Returns the name of the container's Compose project.
 pub(crate) fn project_of(create: &ContainerCreate) -> Option<&str> {

@@ -4,8 +4,8 @@ use skep_model::{
     Address, Argv, CONTAINER_NAME_LABEL, ComposeNames, Condition, Config, ContainerCreate,
     ContainerOptions, Dependency, DeviceMapping, EXPOSE_LABEL, Empty, EndpointSettings, HostConfig,
     IPC_LABEL, Labels, LogConfig, MAC_OPTION, NETWORK_MODE_LABEL, NetworkAttachmentConfig,
-    NetworkingConfig, OWNER_PREFIX, PID_LABEL, PortBinding, PortConfig, SECOND, ServiceSpec,
-    device_rules, exposed_port_names, is_one_off, is_privileged,
+    NetworkingConfig, OWNER_PREFIX, PID_LABEL, PROJECT_LABEL, PROJECT_SERVICE_LABEL, PortBinding,
+    PortConfig, SECOND, ServiceSpec, device_rules, exposed_port_names, is_one_off, is_privileged,
 };
 use std::collections::BTreeMap;
 
@@ -21,10 +21,6 @@ pub const SERVICE_NAME_LABEL: &str = "com.docker.swarm.service.name";
 const TASK_NAME_LABEL: &str = "com.docker.swarm.task.name";
 const NODE_ID_LABEL: &str = "com.docker.swarm.node.id";
 
-/// Compose's label for the project that a container belongs to.
-pub const PROJECT_LABEL: &str = "com.docker.compose.project";
-/// Compose's label for the container's service, without the project's name.
-pub const PROJECT_SERVICE_LABEL: &str = "com.docker.compose.service";
 /// Compose's label that is `True` for a container of `compose run`.
 pub const ONE_OFF_CONTAINER_LABEL: &str = "com.docker.compose.oneoff";
 /// Compose's label for the services that a container depends on, as `SERVICE:CONDITION:RESTART,...`.

@@ -5,6 +5,10 @@ use crate::*;
 /// Makes the swarm treat a service as Compose treats its containers: its data keeps it on its node,
 /// its anonymous volumes outlast its tasks, and its updates wait for its dependencies.
 pub const COMPOSE_LABEL: &str = "skep.compose";
+/// Compose's label for the project that a container belongs to.
+pub const PROJECT_LABEL: &str = "com.docker.compose.project";
+/// Compose's label for the container's service, without the project's name.
+pub const PROJECT_SERVICE_LABEL: &str = "com.docker.compose.service";
 /// With `service:NAME`, the tasks join the network namespace of that service's task.
 pub const NETWORK_MODE_LABEL: &str = "skep.network-mode";
 /// Another name for the container of the service's task, as `container_name` gives it. A container

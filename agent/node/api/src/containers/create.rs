@@ -11,7 +11,9 @@ use skep_backend::{
 };
 use skep_base::error::{Error, Result};
 use skep_model::labels::{self, Scope};
-use skep_model::{Config, ContainerCreate, HostConfig, NetworkingConfig};
+use skep_model::{
+    Config, ContainerCreate, HostConfig, NetworkingConfig, PROJECT_LABEL, PROJECT_SERVICE_LABEL,
+};
 use skep_types::container::CreateResponse;
 
 /// Docker's default size of /dev/shm.
@@ -37,6 +39,7 @@ pub(super) async fn create<
         create.host.auto_remove = false;
     }
     warnings.extend(validate_and_fill(&mut create, &info)?);
+    check_is_no_second_copy(&call.node, &create.config).await?;
     warnings.extend(labels::warnings(Scope::Container, &create.config.labels));
     warnings.extend(volume_option_warnings(&call.node, &create.host).await);
     warnings.extend(volumes_elsewhere::check(&call.node, &create.host).await?);
@@ -47,6 +50,23 @@ pub(super) async fn create<
     let id = call.node.container_create(&name, create, platform).await?;
     attachments::connect_all(&call.node, &id, swarm_networks).await?;
     Ok(response::created(&CreateResponse { id: id.0, warnings }))
+}
+
+/// Docker's Compose does not see the fleet's containers, and would start its own beside them, on their
+/// data or without it.
+async fn check_is_no_second_copy<B: Peers>(node: &B, config: &Config) -> Result<()> {
+    let label = |name: &str| config.labels.get(name);
+    let Some((project, key)) = label(PROJECT_LABEL).zip(label(PROJECT_SERVICE_LABEL)) else {
+        return Ok(());
+    };
+    let service = format!("{project}_{}", key.replace('.', "-"));
+    if !node.view(move |view| view.has_service(&service)).await {
+        return Ok(());
+    }
+    Err(Error::conflict(format!(
+        "the fleet has the service {key} of project {project}, and this container would be a second \
+         copy: run \"skep compose up -d\""
+    )))
 }
 
 /// Warns of existing volumes whose driver options differ from those of the mount.

@@ -122,6 +122,7 @@ impl Executor {
             Some(existing) => secrets.rewrite_files(existing, files).await?,
             None => {
                 let mut request = to_create_request(run, files);
+                self.check_has_no_twin(&request.create)?;
                 self.resolve_owners(&context.task, &mut request.create.host)
                     .await?;
                 if let Some(lasting) = lasting

@@ -12,7 +12,9 @@ use crate::container::record::Status;
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Result};
 use skep_base::threads::unblock;
-use skep_model::{CONTAINER_NAME_LABEL, ContainerCreate, TaskId};
+use skep_model::{
+    CONTAINER_NAME_LABEL, ContainerCreate, PROJECT_LABEL, PROJECT_SERVICE_LABEL, TaskId,
+};
 use skep_oci::task::SERVICE_NAME_LABEL;
 use smol::channel::Receiver;
 use std::os::unix::fs::MetadataExt as _;
@@ -20,6 +22,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+/// Only the containers that Docker's Compose makes have this label.
+const CONFIG_HASH_LABEL: &str = "com.docker.compose.config-hash";
 /// Interval between two looks at a slot whose task is being replaced.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long `start` and `restart` wait for the next task.
@@ -89,6 +93,35 @@ pub(super) fn check_is_no_copy(create: &ContainerCreate) -> Result<()> {
 }
 
 impl Executor {
+    /// Refuses a project's task if Docker's Compose has made a container of its service on this node.
+    /// Even a stopped one may start again, and would be a second writer.
+    pub(super) fn check_has_no_twin(&self, create: &ContainerCreate) -> Result<()> {
+        let service_in = |create: &ContainerCreate| {
+            let labels = &create.config.labels;
+            [PROJECT_LABEL, PROJECT_SERVICE_LABEL].map(|name| labels.get(name).cloned())
+        };
+        let own = service_in(create);
+        if own.contains(&None) {
+            return Ok(());
+        }
+        let twin = self.inner.containers.all().into_iter().find(|container| {
+            let record = &container.lock().record;
+            let labels = &record.create.config.labels;
+            // A container has its image's labels too, and those name the project that has built it.
+            record.task.is_none()
+                && labels.contains_key(CONFIG_HASH_LABEL)
+                && service_in(&record.create) == own
+        });
+        match twin {
+            Some(twin) => Err(Error::conflict(format!(
+                "Docker's Compose has made the container {} for this service: run \"docker compose \
+                 down\" on its board, which keeps the data",
+                twin.name()
+            ))),
+            None => Ok(()),
+        }
+    }
+
     /// Stops a project's container, and has the engine keep it stopped.
     pub(super) async fn stop_project_container(
         &self,
