@@ -28,6 +28,7 @@ pub(super) fn run(
         &named,
         &options,
     )?;
+    platforms::check(evidence.state, transaction.state(), &named, &options)?;
     check_dependencies(transaction.state(), &named)?;
     container_names::check_within(transaction.state(), &stack, &named)?;
     match container_names::check_across(evidence.state, transaction.state(), &stack, &named) {

@@ -14,6 +14,7 @@
 //! | `variables` | the guard against a value that an unset variable empties |
 //! | `container_names` | the guard against two containers of one name |
 //! | `moved_containers` | names the containers that a move to another node has left behind |
+//! | `platforms` | the guard against a service that no node can run |
 //! | `origins` | says where each project has come from |
 //! | `progress` | judges each slot, and each service |
 //! | `watch`, `supervisor` | decide a revision's outcome, record it, and roll back |
@@ -38,6 +39,7 @@ mod moved_containers;
 mod moved_data;
 mod offline;
 mod origins;
+mod platforms;
 mod progress;
 mod rehearsal;
 mod releases;

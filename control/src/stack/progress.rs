@@ -11,21 +11,13 @@ use crate::view::View;
 use crate::volumes;
 use ServicePhase::*;
 use skep_model::calendar::is_scheduled;
-use skep_model::constraint::{Constraint, Eligibility};
+use skep_model::constraint::Constraint;
 use skep_model::replication::{Adoption, PointOrder};
 use std::path::Path;
 
 /// Why a deploy that only adds hooks runs none.
 const LATE_HOOKS_WARNING: &str = "its container has started without hooks, so they do not apply \
     yet: run \"skep compose restart\"";
-
-fn platform_names<'a>(platforms: impl Iterator<Item = &'a Platform>) -> String {
-    let names: BTreeSet<String> = platforms
-        .map(|platform| format!("{}/{}", platform.os, platform.architecture))
-        .collect();
-    let names: Vec<String> = names.into_iter().collect();
-    names.join(" or ")
-}
 
 /// What the leader knows of the tasks.
 #[derive(Clone, Copy)]
@@ -323,22 +315,6 @@ impl<'a> Evidence<'a> {
             || volumes::holders(self.state, task).iter().any(is_down)
     }
 
-    /// Returns what to add to the reason of a blocked service, if no node can run its image.
-    fn foreign_image(self, service: &Service) -> Option<String> {
-        let placement = service.spec.task_template.placement.as_ref()?;
-        let eligibility = Eligibility::from_placement(Some(placement));
-        let can_run = |node: &Node| eligibility.supports_platform(node);
-        if self.state.nodes().any(can_run) {
-            return None;
-        }
-        let boards = self.state.nodes().map(|node| &node.description.platform);
-        Some(format!(
-            ": its image is for {}, and the boards are {}, so use an image for those",
-            platform_names(placement.platforms.iter()),
-            platform_names(boards)
-        ))
-    }
-
     /// Judges one service. `steps` are those of its stack.
     pub(super) fn assess(self, service: &Service, steps: &Steps) -> Assessment {
         let spec = &service.spec;
@@ -392,7 +368,11 @@ impl<'a> Evidence<'a> {
             whole.add(part);
         }
         if whole.progress.phase == Blocked {
-            whole.progress.reason.extend(self.foreign_image(service));
+            let mismatch = platforms::mismatch(self.state, spec);
+            whole
+                .progress
+                .reason
+                .extend(mismatch.map(|text| format!(": {text}")));
         }
         // The leader and the clients soon give up on a service that is blocked.
         if whole.progress.phase == Blocked && steps.runs_before(&spec.name) {

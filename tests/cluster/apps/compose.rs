@@ -246,6 +246,47 @@ fn a_slip_of_the_directory_destroys_no_project() {
 }
 
 #[test]
+fn a_key_reaches_the_container_or_refuses_the_deploy() {
+    let project = |keys: &str| format!("services: {{app: {{{SLEEP}, {keys}}}}}");
+    let platform = format!("platform: linux/{}", std::env::consts::ARCH);
+    let keys = format!(
+        "cpuset: 0, cpu_shares: 512, domainname: home.lan, networks: [talk.lan], {platform}"
+    );
+    let owner = owner_of(0, &format!("{}\nnetworks: {{talk.lan: }}", project(&keys)));
+    owner.skep("compose up -d").ok();
+    let seen = owner.skep("compose exec app cat /proc/sys/kernel/domainname /proc/self/status");
+    assert!(seen.ok().starts_with("home.lan\n"), "{seen}");
+    assert!(seen.out.contains("Cpus_allowed_list:\t0\n"), "{seen}");
+    let shares = owner.skep("inspect --format {{.HostConfig.CpuShares}} shop-app-1");
+    assert_eq!(shares.ok(), "512");
+
+    for (keys, refusal) in [
+        ("runtime: runsc", "services.app.runtime is not supported"),
+        ("platform: linux/riscv64", "its platform is linux/riscv64"),
+        ("mac_address: '02:00:00:00:00:01'", "use a macvlan network"),
+    ] {
+        owner.write("compose.yaml", &project(keys));
+        for line in ["compose up -d", "stack deploy --compose"] {
+            owner.skep(line).fails_with(refusal);
+        }
+        owner.skep("compose exec app true").ok();
+    }
+
+    let lan = "lan: {driver: macvlan, driver_opts: {parent: eth0}, ipam: {config: [{subnet: 10.77.0.0/24}]}}";
+    let keys =
+        "uts: host, mac_address: '02:00:00:00:00:35', networks: {lan: {ipv4_address: 10.77.0.200}}";
+    owner.write(
+        "compose.yaml",
+        &format!("{}\nnetworks: {{{lan}}}", project(keys)),
+    );
+    owner.skep("compose up -d").ok();
+    let address = owner.skep("compose exec app cat /sys/class/net/eth0/address");
+    assert_eq!(address.ok(), "02:00:00:00:00:35");
+    let uts = owner.skep("inspect --format {{.HostConfig.UTSMode}} shop-app-1");
+    assert_eq!(uts.ok(), "host");
+}
+
+#[test]
 fn no_way_to_deploy_empties_a_password_because_dot_env_is_missing() {
     let service = format!("{SLEEP}, environment: ['URL=db://me:${{PASSWORD}}@db']");
     let owner = owner_of(0, &format!("services: {{db: {{{service}}}}}"));

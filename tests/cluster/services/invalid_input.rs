@@ -2,7 +2,7 @@
 //! state.
 
 use serde_json::json;
-use skep_tests::{Background, Client, Lan, Node, sample_for, until, within};
+use skep_tests::{Client, Lan, Node, sample_for, until, within};
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -403,12 +403,9 @@ fn image_for_another_platform_is_reported() {
 
     let file = node.dir().join("compose.yaml");
     fs::write(&file, "{name: sun, services: {app: {image: busybox}}}").unwrap();
-    let mut command = node.client_command(Client::Skep);
-    let up = Background::start(command.args(["compose", "-f"]).arg(file).args(["up", "-d"]));
-    until("the deploy names both platforms", || {
-        let reason = "its image is for linux/arm64, and the boards are linux/";
-        up.output().contains(reason).then_some(())
-    });
+    node.skep(&["compose", "-f", &file.to_string_lossy(), "up", "-d"])
+        .fails_with("its image is for linux/arm64, and the boards are linux/");
+    assert_eq!(node.docker(&["service", "ls", "-q"]).ok(), "");
 }
 
 #[test]
