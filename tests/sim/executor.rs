@@ -136,6 +136,7 @@ impl Executor {
                 let after = 1 + rng.below(grace_ms.min(2000));
                 (after, ContainerEvent::Exit(task, None, code))
             }
+            Step::Signal { task, .. } => (1 + rng.below(20), ContainerEvent::Exit(task, None, 137)),
             Step::Remove { task } => {
                 // Cancel any preparation in progress.
                 self.cancelled.insert(task.clone());

@@ -15,6 +15,7 @@ use crate::state::{Change, State};
 use crate::wire::{ClusterInfo, Contact, DirectoryEntry, ManagerEntry};
 use skep_model::dirty_nodes::DirtyNodes;
 use skep_model::labels::BALANCE_LABEL;
+use skep_model::project::Project;
 use skep_model::*;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -28,6 +29,7 @@ pub(crate) fn assignments(state: &State, node: &NodeId) -> AssignmentSet {
     let is_swarm_sticky = state
         .cluster()
         .is_some_and(|cluster| is_sticky(&cluster.spec.labels));
+    let mut projects: BTreeMap<&String, Project> = BTreeMap::new();
     let assigned = sendable_assignments(state, node)
         .into_iter()
         .filter_map(|assignment| {
@@ -44,6 +46,15 @@ pub(crate) fn assignments(state: &State, node: &NodeId) -> AssignmentSet {
             {
                 service_labels.insert(NO_DRAIN_LABEL.to_owned(), true.to_string());
             }
+            let stack = revision.service_labels.get(STACK_LABEL);
+            let project = stack.filter(|_| !assignment.is_live()).map(|stack| {
+                let read = || state.record(stack).unwrap_or_default();
+                projects.entry(stack).or_insert_with(read)
+            });
+            project
+                .map(|project| project.stop_order(&revision.service_name, assignment.born))
+                .unwrap_or_default()
+                .write_to(&mut service_labels);
             if is_compose(&service_labels) && revision.job.is_some() {
                 service_labels.insert(JOB_RUN_LABEL.to_owned(), true.to_string());
             }

@@ -329,6 +329,9 @@ impl Engine {
         // Drop the task states of other nodes, which were reported to an earlier leader.
         let worker = &self.worker;
         self.observed.retain(|id, _| worker.seen(id).is_some());
+        for (id, result) in crate::plan::recorded_results(&self.state) {
+            self.observed.entry(id).or_insert(result);
+        }
         self.follow_leader(term, &own);
         self.schedule_updates(at, &AffectedNodes::everything());
     }

@@ -485,12 +485,14 @@ impl Engine {
             (Request::RestorePoints(request), Some(leader)) => {
                 leader.evaluate_restore(context, evidence, &request)
             }
-            (Request::DataRestore(order), _) => stack::evaluate_restore(&mut context, *order),
+            (Request::DataRestore(order), _) => {
+                stack::evaluate_restore(&mut context, evidence, *order)
+            }
             (Request::Reboot(node, step), _) => {
                 let boot_id = |id: &NodeId| gossip.as_ref().map_or(0, |it| it.boot_id(id));
                 request::reboot::evaluate(&context, manager.raft.voters(), &boot_id, &node, step)
             }
-            (request, _) => request::evaluate(&mut context, request),
+            (request, _) => stack::evaluate_single(&mut context, evidence, request),
         };
         self.conclude(&queued.caller, at, ticket, outcome, effects);
         true

@@ -6,7 +6,7 @@ use crate::plan::{self, PlanInput};
 use crate::request::{Accepted, Context};
 use skep_model::data_report::{DataReport, DiskFault};
 use skep_model::replication::{self, CopyReports, VolumeRequest};
-use skep_model::stack::StackRequest;
+use skep_model::stack::{ServiceAction, StackReport, StackRequest};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -149,7 +149,7 @@ impl LeaderState {
     ) -> Result<Accepted, ApiError> {
         let input = self.plan_input(&context);
         let (id, changes) = plan::order_restore(input, context.random, request)?;
-        let mut report = Box::default();
+        let mut report = Box::<StackReport>::default();
         if let Some(step) = &request.rollback {
             let rollback = StackRequest::Rollback {
                 stack: step.stack.clone(),
@@ -158,6 +158,19 @@ impl LeaderState {
             let accepted = crate::stack::evaluate(&mut context, evidence, rollback)?;
             if let RequestReply::Stack(rolled_back) = accepted.reply {
                 report = rolled_back;
+            }
+            // The restore also stops the services whose specs stay.
+            if let Some(receipt) = &mut report.receipt {
+                let services = context.state.revision_services(&step.stack);
+                let staying = services.filter(|service| {
+                    let mut changes = report.changes.iter();
+                    changes.any(|change| {
+                        change.service == service.spec.name && change.action == ServiceAction::Keep
+                    })
+                });
+                receipt
+                    .services
+                    .extend(staying.map(|service| service.spec.name.clone()));
             }
         }
         Ok(Accepted {

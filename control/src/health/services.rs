@@ -42,6 +42,9 @@ pub(super) fn find(
     // Whoever ran a one-off has its exit code.
     let services = state.services();
     for service in services.filter(|service| !is_one_off(&service.spec.labels)) {
+        if service.spec.is_stopped() && service.spec.mode.replicated.is_none() {
+            continue;
+        }
         let update = updates::of_service(state, service);
         // The verdict on the update tells the owner, in one alert.
         if update.as_ref().is_some_and(Update::is_under_way) {
@@ -121,6 +124,10 @@ struct Judge<'a> {
 impl Judge<'_> {
     fn name(&self) -> &str {
         &self.service.spec.name
+    }
+
+    fn runs_once(&self) -> bool {
+        runs_once(&self.service.spec.labels, &self.service.spec.task_template)
     }
 
     fn advice(&self) -> String {
@@ -403,6 +410,12 @@ impl Judge<'_> {
             Some(TaskError::Unhealthy | TaskError::NeverHealthy)
         );
         match ended {
+            _ if is_stranded && !is_final && self.runs_once() => Some((
+                0,
+                "its board is down, so nobody knows whether it has done its work, and only a \
+                 restart runs it again"
+                    .to_owned(),
+            )),
             _ if is_stranded && !is_final => Some((0, reason(&task.status))),
             _ if is_unhealthy => Some((0, reason(&task.status))),
             Some(task) if task.status.state == TaskState::Complete => {

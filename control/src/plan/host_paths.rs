@@ -79,7 +79,7 @@ pub(super) fn review(pass: &mut PlanPass<'_>) {
 fn hold_for_stopped(pass: &mut PlanPass<'_>) {
     let input = pass.input;
     let services = input.state.services();
-    for service in services.filter(|service| service.spec.stopped_replicas().is_some()) {
+    for service in services.filter(|service| service.spec.is_stopped()) {
         let mounts = &service.spec.task_template.container_spec.mounts;
         for path in mounts.iter().filter_map(data_path) {
             let Some(record) = pass

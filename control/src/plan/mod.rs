@@ -20,6 +20,7 @@ mod nodes;
 mod orchestrator;
 mod planner;
 mod replication;
+mod results;
 mod scheduler;
 mod service_data;
 mod slot_history;
@@ -34,6 +35,7 @@ pub use planner::Planner;
 pub(crate) use replication::orders::order_restore;
 pub(crate) use replication::release_warnings::{add_release_warnings, lacking_point};
 pub(crate) use replication::requests::evaluate as evaluate_volume_request;
+pub(crate) use results::recorded as recorded_results;
 pub(crate) use slots::{WantedSlot, wanted_slots};
 pub(crate) use steps::{StepJudge, StepState, Steps};
 
@@ -86,6 +88,7 @@ struct PlanPass<'a> {
     vip_errors: BTreeMap<ServiceId, String>,
     /// Address shortages for which this pass has already released the addresses of ended tasks.
     released: BTreeMap<AllocationError, addresses::Relief>,
+    step_order: orchestrator::step_order::StepOrder<'a>,
     /// Assignments created by this pass.
     created: Vec<Assignment>,
     /// Stored assignments that this pass shuts down or removes.
@@ -270,11 +273,24 @@ impl PlanInput<'_> {
             && !self.has_lost_primary(assignment)
     }
 
+    /// Returns true if a task that runs once may have done so on a node that is down. It keeps its slot
+    /// until that node returns, or a command changes its service.
+    fn has_unknown_outcome(&self, task: &Assignment) -> bool {
+        let service = self.state.service(&task.service);
+        self.is_on_down_node(task)
+            && task.desired == TaskState::Running
+            && service.is_some_and(|service| {
+                runs_once(&service.spec.labels, &service.spec.task_template)
+                    && RevisionComparer::default().matches(self.state, service, task)
+            })
+    }
+
     /// Returns true if the task must leave a drained node, and does not wait for a volume's move.
     fn is_draining(&self, assignment: &Assignment) -> bool {
         let node = assignment.node.as_ref().and_then(|id| self.state.node(id));
         node.is_some_and(|node| node.spec.availability == Availability::Drain)
             && self.volume_move(assignment).is_none()
+            && !self.has_unknown_outcome(assignment)
             && !self
                 .observed(assignment)
                 .is_some_and(|observed| observed.is_exhausted)
@@ -301,6 +317,7 @@ impl<'a> PlanPass<'a> {
     fn new(input: PlanInput<'a>, scope: BTreeSet<&'a ServiceId>, random: &'a mut Random) -> Self {
         Self {
             input,
+            step_order: orchestrator::step_order::StepOrder::of(input, &scope),
             scope,
             plan: Plan::default(),
             random,
@@ -342,6 +359,7 @@ impl<'a> PlanPass<'a> {
         volume_records::note_starts(self);
         service_data::note_starts(self);
         host_paths::review(self);
+        results::plan(self);
         orchestrator::cron::plan(self);
         orchestrator::plan(self);
         orchestrator::autoscale::plan(self);
@@ -466,7 +484,11 @@ impl<'a> PlanPass<'a> {
             service: service.id.clone(),
             revision: service.revision,
             slot,
-            desired,
+            desired: if self.step_order.holds(&service.id) {
+                TaskState::Ready
+            } else {
+                desired
+            },
             ..Assignment::default()
         }
     }

@@ -94,8 +94,7 @@ fn latest_starts<'a>(
 fn note_restored(pass: &mut PlanPass<'_>) {
     let state = pass.input.state;
     for Service { spec, .. } in state.services() {
-        if spec.stopped_replicas().is_none() || state.record_version::<ServiceData>(&spec.name) > 0
-        {
+        if !spec.is_stopped() || state.record_version::<ServiceData>(&spec.name) > 0 {
             continue;
         }
         let mounts = spec.task_template.container_spec.mounts.iter();

@@ -13,7 +13,7 @@ pub(crate) struct WantedSlot<'a> {
 }
 
 /// Returns the slots that have a task of the current spec. A live task does not count if its node
-/// `is_down`.
+/// `is_down`, unless it has ended for good.
 pub(crate) fn wanted_slots<'a>(
     state: &'a State,
     observed: &'a BTreeMap<AssignmentId, Observed>,
@@ -27,7 +27,8 @@ pub(crate) fn wanted_slots<'a>(
     let mut by_slot = BTreeMap::<_, Vec<&Assignment>>::new();
     for task in state.assignments_of(&service.id) {
         let node = task.node.as_ref();
-        let is_lost = task.is_live() && node.is_some_and(&is_down);
+        let has_ended = observed.get(&task.id).is_some_and(|task| task.is_exhausted);
+        let is_lost = task.is_live() && !has_ended && node.is_some_and(&is_down);
         if (task.desired <= TaskState::Complete || task.born >= since)
             && !is_lost
             && comparer.is_up_to_date(state, service, task.revision, node)

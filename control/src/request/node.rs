@@ -149,6 +149,27 @@ fn removal(state: &State, id: &NodeId) -> Vec<Change> {
     let mut changes: Vec<Change> = assigned
         .map(|assignment| Change::RemoveAssignment(assignment.id.clone()))
         .collect();
+    changes.extend(stop_single_runs(state, id));
     changes.push(Change::RemoveNode(id.clone()));
     changes
+}
+
+/// Stops the services that run once, and whose only tasks go with the node. The planner would otherwise
+/// refill their slots, and so repeat their work.
+fn stop_single_runs(state: &State, id: &NodeId) -> Vec<Change> {
+    let live = state.assignments_on(id).filter(|task| task.is_live());
+    let services: BTreeSet<&ServiceId> = live.map(|task| &task.service).collect();
+    let is_single_run = |service: &&Service| {
+        let mut tasks = state.assignments_of(&service.id);
+        runs_once(&service.spec.labels, &service.spec.task_template)
+            && service.spec.mode.replicated.is_some()
+            && tasks.all(|task| !task.is_live() || task.node.as_ref() == Some(id))
+    };
+    let found = services.into_iter().filter_map(|id| state.service(id));
+    let stopped = found.filter(is_single_run).flat_map(|service| {
+        let mut service = service.clone();
+        service.spec.stop();
+        state.revise_service(service)
+    });
+    stopped.collect()
 }

@@ -73,6 +73,8 @@ const RECORDS: &[(&str, Fate)] = &[
     ("volume-points", Listed("restore points")),
     ("site-keys", Internal),
     ("stack-revision", Internal),
+    ("project", Internal),
+    ("task-result", Internal),
     ("ca-lineage", Internal),
     ("alert-ledger", Internal),
     ("automatic-rollback", Internal),

@@ -52,6 +52,7 @@ fn accept_revision(state: &State, mut service: Service, mut warnings: Vec<String
     warnings.extend(floating::validate::subnet_warning(state, &service.spec));
     warnings.extend(super::ports::unreachable_warning(state, &service));
     warnings.extend(super::socket_view::warning(state, &service.spec));
+    warnings.extend(ignored_order_warning(state, &service));
     if state.is_global_nowhere(&service.spec) {
         let name = &service.spec.name;
         warnings.push(format!("no node meets the constraints of global service {name}, so it runs nowhere: check them against `node inspect`"));
@@ -65,6 +66,24 @@ fn accept_revision(state: &State, mut service: Service, mut warnings: Vec<String
         changes: state.revise_service(service),
         reply: RequestReply::Service { id, warnings },
     }
+}
+
+/// Names the label for `order: start-first` when a service's data first keeps that key from applying.
+fn ignored_order_warning(state: &State, service: &Service) -> Option<String> {
+    let is_ignored = |service: &Service| {
+        let update = service.spec.update_config.as_ref();
+        update.is_some_and(|update| update.order == "start-first")
+            && crate::volumes::is_sticky(state, service)
+            && !may_overlap(&service.spec.labels)
+    };
+    (is_ignored(service) && !state.service(&service.id).is_some_and(is_ignored)).then(|| {
+        format!(
+            "WARNING: service {} has data, so its old container stops first despite order: \
+             start-first. If two containers may use that data at once, give it the label \
+             {DATA_OVERLAP_LABEL}=true",
+            service.spec.name
+        )
+    })
 }
 
 fn filled_endpoint(spec: &ServiceSpec) -> Option<EndpointSpec> {
@@ -235,9 +254,13 @@ fn prepare(
         replicated.replicas.get_or_insert(1);
     }
     // A service that was scaled up is no longer stopped, and a later scale to 0 is no stop.
-    if spec.stopped_replicas().is_none() {
+    if !spec.is_stopped() {
         spec.labels.remove(STOPPED_LABEL);
         spec.labels.remove(RESTORING_LABEL);
+    }
+    if spec.is_stopped() && spec.mode.replicated.is_none() {
+        let managers = state.nodes_managing().map(|node| &node.id);
+        state.require_upgrade("the stop of a global service or a job", managers)?;
     }
     if let Some(job) = &mut spec.mode.replicated_job {
         job.max_concurrent = Some(job.at_once());

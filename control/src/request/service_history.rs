@@ -19,8 +19,7 @@ pub(super) fn record_update(
 ) -> Option<String> {
     // A start is a new try, for which no earlier failure and no paused update counts. As with
     // `compose up`, a container that has failed for good gets one too.
-    let is_started =
-        current.spec.stopped_replicas().is_some() && service.spec.stopped_replicas().is_none();
+    let is_started = current.spec.is_stopped() && !service.spec.is_stopped();
     if is_compose(&service.spec.labels)
         && service.job.is_none()
         && has_same_tasks(current, service)

@@ -29,15 +29,15 @@ pub(super) fn list(
             continue;
         };
         let details = differences(&before.recorded_spec(old), &after.recorded_spec(new));
-        let is_stopped = old.spec.stopped_replicas().is_some();
         let mut compared = new.clone();
-        // The leader counts each start as a restart, which makes no new container.
-        if is_stopped {
-            compared.spec.task_template.force_update = old.spec.task_template.force_update;
-        }
-        let action = if !has_same_tasks(old, &compared) {
+        // The leader counts each start, which makes no new container.
+        compared.spec.task_template.force_update = old.spec.task_template.force_update;
+        compared.job = old.job;
+        let starts = old.spec.is_stopped() && !new.spec.is_stopped();
+        let is_new_job = old.job != new.job && !details.is_empty();
+        let action = if !has_same_tasks(old, &compared) || is_new_job {
             ServiceAction::Recreate
-        } else if is_stopped {
+        } else if starts || !has_same_tasks(old, new) {
             ServiceAction::Start
         } else if details.is_empty() {
             ServiceAction::Keep
@@ -53,6 +53,13 @@ pub(super) fn list(
     }
     changes.sort_by(|one, other| one.service.cmp(&other.service));
     changes
+}
+
+/// Names the edited files that a start brings along.
+pub(super) fn edit_details(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
+    let mut found = differences(old, new);
+    found.retain(|difference| matches!(difference, Difference::Entry { .. }));
+    phrases(&found)
 }
 
 fn change(service: &Service, action: ServiceAction, details: &[Difference]) -> ServiceChange {
@@ -96,6 +103,7 @@ pub(super) fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<Differenc
     found.extend(entries(List::Mounts, &mounts(was), &mounts(now)));
     found.extend(entries(List::Labels, &was.labels, &now.labels));
     found.extend(entries(List::Labels, &own_labels(old), &own_labels(new)));
+    found.extend(label_settings(old, new));
     let [old_options, new_options] = [old, new].map(|spec| ContainerOptions::of(&spec.labels));
     let settings = [
         ("cgroup", old_options.cgroup != new_options.cgroup),
@@ -268,10 +276,48 @@ fn mounts(container: &ContainerSpec) -> BTreeMap<String, Mount> {
     by_target.collect()
 }
 
+/// The labels that stand for a key of a Compose service.
+const KEY_LABELS: [(&str, &str); 12] = [
+    (CONTAINER_NAME_LABEL, "container_name"),
+    (DEPENDS_LABEL, "depends_on"),
+    (RESTART_WITH_LABEL, "depends_on"),
+    (DEVICES_LABEL, "devices"),
+    (DEVICE_RULES_LABEL, "device_cgroup_rules"),
+    (EXPOSE_LABEL, "expose"),
+    (HOOKS_LABEL, "hooks"),
+    (IPC_LABEL, "ipc"),
+    (NETWORK_MODE_LABEL, "network_mode"),
+    (PID_LABEL, "pid"),
+    (PRIVILEGED_LABEL, "privileged"),
+    (replication::REPLICATE_LABEL, "x-skep-replicate"),
+];
+
+fn label_settings(old: &ServiceSpec, new: &ServiceSpec) -> Vec<Difference> {
+    let labels = KEY_LABELS.into_iter();
+    let changed = labels.filter(|(label, _)| old.labels.get(*label) != new.labels.get(*label));
+    let mut found: Vec<_> = changed
+        .map(|(_, key)| Difference::Setting { key })
+        .collect();
+    found.dedup();
+    found
+}
+
+/// Returns the labels that the owner has written as such.
 fn own_labels(spec: &ServiceSpec) -> Labels {
+    let internal = [
+        IMAGE_LABEL,
+        CONTAINER_OPTIONS_LABEL,
+        CREATE_DIRS_LABEL,
+        STOPPED_LABEL,
+        replication::ADOPT_LABEL,
+    ];
     let mut labels = spec.labels.clone();
-    labels.remove(IMAGE_LABEL);
-    labels.remove(CONTAINER_OPTIONS_LABEL);
+    for label in internal
+        .into_iter()
+        .chain(KEY_LABELS.map(|(label, _)| label))
+    {
+        labels.remove(label);
+    }
     labels
 }
 

@@ -11,6 +11,7 @@ use skep_model::data_restore::{
 
 pub(crate) fn evaluate(
     context: &mut Context<'_>,
+    evidence: Evidence<'_>,
     order: RestoreOrder,
 ) -> Result<Accepted, ApiError> {
     let stored: Option<DataRestore> = context.state.record("");
@@ -23,7 +24,7 @@ pub(crate) fn evaluate(
                 "another restore is under way: try again after it",
             ));
         }
-        (RestoreOrder::Begin(handover), _) => changes = begin(context, *handover)?,
+        (RestoreOrder::Begin(handover), _) => changes = begin(context, evidence, *handover)?,
         (
             RestoreOrder::Advance {
                 version,
@@ -44,7 +45,11 @@ pub(crate) fn evaluate(
     Ok(Accepted { changes, reply })
 }
 
-fn begin(context: &mut Context<'_>, handover: Handover) -> Result<Vec<Change>, ApiError> {
+fn begin(
+    context: &mut Context<'_>,
+    evidence: Evidence<'_>,
+    handover: Handover,
+) -> Result<Vec<Change>, ApiError> {
     let Handover {
         id,
         parts,
@@ -73,10 +78,36 @@ fn begin(context: &mut Context<'_>, handover: Handover) -> Result<Vec<Change>, A
             }
         }
     }
+    record_stops(&mut transaction, evidence, &restore.stopped)?;
     transaction.put_record("", &plan)?;
     transaction.put_record("", &restore)?;
     let (changes, _) = transaction.finish();
     Ok(changes)
+}
+
+/// Records an operation for each stack of which the restore has `stopped` services.
+fn record_stops(
+    transaction: &mut Transaction<'_, '_>,
+    evidence: Evidence<'_>,
+    stopped: &BTreeSet<String>,
+) -> Result<(), ApiError> {
+    let mut by_stack: BTreeMap<&String, BTreeSet<String>> = BTreeMap::new();
+    for name in stopped {
+        let service = evidence.state.service_named(name);
+        if let Some(stack) = service.and_then(|service| service.spec.labels.get(STACK_LABEL)) {
+            by_stack.entry(stack).or_default().insert(name.clone());
+        }
+    }
+    for (stack, changed) in by_stack {
+        let operation = project::Operation {
+            verb: project::Verb::Restore,
+            changed,
+            ..project::Operation::default()
+        };
+        operations::interrupt_rollout(transaction, evidence, stack, &operation)?;
+        operations::record(transaction, stack, operation, BTreeSet::new())?;
+    }
+    Ok(())
 }
 
 fn return_settings(

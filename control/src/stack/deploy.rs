@@ -4,6 +4,7 @@ use super::history::History;
 use super::*;
 use crate::state::dependencies::waits_for_itself;
 use crate::volumes::data::ServiceData;
+use skep_model::project::{Operation, Verb};
 
 /// The source of a revision that other clients or commands made.
 const FOUND_SOURCE: &str = "found running";
@@ -15,11 +16,48 @@ pub(super) fn run(
 ) -> Result<(), ApiError> {
     let stack = deploy.stack.clone();
     let options = deploy.options.clone();
+    let rollout_of = |state: &State| {
+        let history: StackHistory = state.record(&stack)?;
+        Some((history.rollout.revision, history.rollout.since))
+    };
+    commit(transaction, evidence, deploy)?;
+    lines::reword_for_project(transaction, &stack);
+    let is_new_rollout = rollout_of(transaction.state()) != rollout_of(evidence.state);
+    let stop = options.up.map(|up| up.stop).unwrap_or_default();
+    let report = &transaction.report;
+    let operation = Operation {
+        verb: Verb::Up,
+        source: options.source,
+        changed: verbs::changed_services(report),
+        revision: report.revision.filter(|_| is_new_rollout),
+        stop,
+        ..Operation::default()
+    };
+    let changes = report.changes.iter();
+    let staying = changes.filter(|change| change.action != ServiceAction::Remove);
+    let awaited = staying.map(|change| change.service.clone()).collect();
+    operations::record(transaction, &stack, operation, awaited)?;
+    verbs::order_stops(transaction, evidence, stop)
+}
+
+/// Checks and applies the deploy, and makes its result the current revision.
+fn commit(
+    transaction: &mut Transaction<'_, '_>,
+    evidence: Evidence<'_>,
+    mut deploy: StackDeploy,
+) -> Result<(), ApiError> {
+    let stack = deploy.stack.clone();
+    let options = deploy.options.clone();
     let mut named = service_names(&deploy)?;
     releases::admit(transaction, &stack, &options)?;
+    externals::check_volumes(transaction, &deploy)?;
     moved_data::check(transaction, &stack, &deploy.services, &options)?;
     check_failover(transaction.state(), &deploy.services)?;
     warn_of_updates_at_site(transaction, &deploy.services);
+    restart_defaults::apply(transaction, &mut deploy)?;
+    if options.up.is_some() {
+        verbs::free_ports_of_one_offs(transaction, evidence, &stack)?;
+    }
     apply(transaction, deploy)?;
     let had_values = variables::check(
         evidence.state,
@@ -37,6 +75,9 @@ pub(super) fn run(
         checked => checked?,
     }
     transaction.report.changes = changes::list(evidence.state, transaction.state(), &stack, &named);
+    if let Some(up) = &options.up {
+        verbs::complete_up(transaction, evidence, &stack, up)?;
+    }
     let after = content::capture(transaction.state(), &stack);
     if after.services.is_empty() {
         return Ok(());
@@ -44,11 +85,10 @@ pub(super) fn run(
     let mut history = History::read(evidence.state, &stack);
     let before = content::capture(evidence.state, &stack);
     // A service that starts again gets a rollout, so that the client waits for the leader's verdict.
-    let starts_service = transaction
-        .report
-        .changes
-        .iter()
-        .any(|change| change.action == ServiceAction::Start);
+    let starts_service = transaction.report.changes.iter().any(|change| {
+        let before = evidence.state.service_named(&change.service);
+        change.action == ServiceAction::Start && before.is_some_and(|old| old.spec.is_stopped())
+    });
     // A new revision for a stop or a start would make the next rollback undo nothing.
     let is_unchanged = content::has_same_services(&before, &after) && !starts_service;
     let current = history.current_content();
@@ -110,7 +150,7 @@ pub(super) fn removed_while_stopped(
     let specs = before
         .revision_services(history.stack)
         .map(|service| &service.spec);
-    let stopped = specs.filter(|spec| spec.stopped_replicas().is_some());
+    let stopped = specs.filter(|spec| spec.is_stopped());
     let names = stopped
         .map(|spec| &spec.name)
         .chain(&history.record.rollout.removed_while_stopped);
@@ -210,6 +250,7 @@ fn apply(transaction: &mut Transaction<'_, '_>, mut deploy: StackDeploy) -> Resu
     for (kind, spec) in deploy.files {
         files::put(transaction, (stack, options.rotate), kind, spec)?;
     }
+    externals::check_networks(transaction.state(), &deploy.services)?;
     addresses::skip_taken(transaction, &mut deploy.services);
     addresses::reserve(transaction, &deploy.services);
     transaction.release_ports(&deploy.services);

@@ -5,6 +5,8 @@ use std::fmt;
 
 /// The hexadecimal digits of a digest that are shown.
 const DIGEST_CHARS: usize = 12;
+/// Begins the phrase for another number of replicas.
+pub(super) const REPLICAS: &str = "replicas ";
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Difference {
@@ -142,7 +144,7 @@ impl fmt::Display for Difference {
                 shown_image(from),
                 shown_image(to)
             ),
-            Self::Replicas { from, to } => write!(formatter, "replicas {from} -> {to}"),
+            Self::Replicas { from, to } => write!(formatter, "{REPLICAS}{from} -> {to}"),
             Self::Entry { list, name, edit } => {
                 let noun = match list {
                     List::Variables => "variable",

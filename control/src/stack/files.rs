@@ -103,3 +103,19 @@ pub(super) fn resolve(state: &State, spec: &mut ServiceSpec) {
         look_up(FileKind::Config, &it.config.clone(), &mut it.config);
     }
 }
+
+/// Gives a service the present version of each secret and config among `names`.
+pub(super) fn refresh(state: &State, spec: &mut ServiceSpec, names: &BTreeSet<(FileKind, String)>) {
+    let container = &mut spec.task_template.container_spec;
+    for secret in &mut container.secrets {
+        if names.contains(&(FileKind::Secret, secret.secret_name.clone())) {
+            secret.secret_id.clear();
+        }
+    }
+    for config in &mut container.configs {
+        if names.contains(&(FileKind::Config, config.config_name.clone())) {
+            config.config_id.clear();
+        }
+    }
+    resolve(state, spec);
+}

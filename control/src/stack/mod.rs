@@ -1,10 +1,14 @@
-//! Deploys and rolls back whole stacks, and keeps their history.
+//! Performs the operations on projects and stacks, judges them, and keeps their history.
 //!
 //! | module | purpose |
 //! |---|---|
 //! | `offline`, `rehearsal` | the checks that need no swarm |
 //! | `transaction` | runs several requests against a copy of the state |
 //! | `deploy`, `rollback`, `files` | turn a stack or a revision into those requests |
+//! | `verbs` | the same for `start`, `stop`, `restart`, `kill`, `scale` and `down` |
+//! | `operations`, `lines` | record each of these changes, and write its lines for the terminal |
+//! | `status`, `aftermath` | judge an operation for the client that waits for it |
+//! | `restart_defaults`, `externals` | complete and check what a project's files leave to the fleet |
 //! | `data_restore` | the services' part in the restore of a backup |
 //! | `data_rollback` | the services' part in a rollback with data |
 //! | `update`, `update_data` | the release of an automatic update, and the data that it concerns |
@@ -20,12 +24,13 @@
 //! | `watch`, `supervisor` | decide a revision's outcome, record it, and roll back |
 //!
 //! Invariants:
-//! - A deploy or rollback is one log entry, together with its history. A refused one changes nothing.
+//! - An operation is one log entry, together with its history. A refused one changes nothing.
 //! - Every object passes the same validation as in a request of its own.
 //! - The last revision that worked stays in the history, and an automatic rollback returns to it.
 //! - No automatic rollback undoes a project's step that has started, unless its deploy has asked for that.
 
 mod addresses;
+mod aftermath;
 mod changes;
 mod container_names;
 mod content;
@@ -33,33 +38,41 @@ mod data_restore;
 mod data_rollback;
 mod deploy;
 mod difference;
+mod externals;
 mod files;
 mod history;
+mod lines;
 mod moved_containers;
 mod moved_data;
 mod offline;
+mod operations;
 mod origins;
 mod platforms;
 mod progress;
 mod rehearsal;
 mod releases;
+mod restart_defaults;
 mod revision_changes;
 mod rollback;
+mod status;
 mod supervisor;
 mod transaction;
 mod update;
 mod update_data;
 pub mod variables;
+mod verbs;
 mod watch;
 mod whole_project;
 
 pub use addresses::unapplied_warning;
+pub use aftermath::has_restore_points;
 pub use changes::{secret_details, service_details, variable_details};
 pub(crate) use data_restore::evaluate as evaluate_restore;
 pub use difference::Detail;
 pub use history::{is_changed_by_hand, is_stopped_by_hand};
 pub use moved_data::{data_targets, has_data};
 pub use offline::{check, escape_templates};
+pub(crate) use operations::evaluate_single;
 pub use origins::origins;
 pub(crate) use progress::Evidence;
 pub use progress::progress;
@@ -67,6 +80,7 @@ pub(crate) use progress::unhealthy_services;
 pub use rehearsal::Rehearsal;
 pub use revision_changes::revision_changes;
 pub use rollback::rollback_step;
+pub use status::status;
 pub(crate) use supervisor::Supervisor;
 pub(crate) use update::update_with_point;
 pub(crate) use update_data::{Safeguard, Unprotected, UpdateScope, follows_tag};
@@ -87,7 +101,11 @@ pub(crate) fn evaluate(
     request: StackRequest,
 ) -> Result<Accepted, ApiError> {
     let mut transaction = Transaction::new(context);
-    let is_dry_run = matches!(&request, StackRequest::Deploy(deploy) if deploy.options.dry_run);
+    let is_dry_run = match &request {
+        StackRequest::Deploy(deploy) => deploy.options.dry_run,
+        StackRequest::Operate { order, .. } => order.is_dry_run,
+        _ => false,
+    };
     match request {
         StackRequest::Deploy(deploy) => {
             let stack = deploy.stack.clone();
@@ -100,6 +118,12 @@ pub(crate) fn evaluate(
             data_rollback::accept_data(&mut transaction, &stack);
             update::follow_rollout(&mut transaction, evidence.state, &stack, false)?;
         }
+        StackRequest::Operate {
+            stack,
+            verb,
+            order,
+            files,
+        } => verbs::run(&mut transaction, evidence, (&stack, verb), &order, files)?,
         StackRequest::Update { stack, request } => {
             update::evaluate(&mut transaction, evidence, &stack, request)?;
         }

@@ -102,9 +102,10 @@ pub fn progress(view: View<'_>, stack: &str) -> BTreeMap<String, ServiceProgress
     let steps = evidence.steps_of(stack);
     let assess = |service: &Service| {
         // A stopped service has nothing left to do, even if its last update has paused.
-        let mut progress = match service.spec.stopped_replicas() {
-            Some(_) => ServiceProgress::default(),
-            None => evidence.assess(service, &steps).progress,
+        let mut progress = if service.spec.is_stopped() {
+            ServiceProgress::default()
+        } else {
+            evidence.assess(service, &steps).progress
         };
         progress.warnings = evidence.warnings(service);
         progress.warnings.extend(failed_disks(view, service));
@@ -323,7 +324,8 @@ impl<'a> Evidence<'a> {
             started: slots.iter().filter(|slot| slot.has_started).count() as u64,
             ..Assessment::default()
         };
-        if is_scheduled(&spec.labels) || self.awaits_job(service) {
+        let is_idle = spec.is_stopped() && spec.mode.replicated.is_none();
+        if is_idle || is_scheduled(&spec.labels) || self.awaits_job(service) {
             return whole;
         }
         let is_running_step = steps.runs_to_its_end(&spec.name);
@@ -332,7 +334,7 @@ impl<'a> Evidence<'a> {
             .map(|slot| {
                 // Only its exit code judges a step, and no health check of its image.
                 if is_running_step && slot.history.is_at_work(self.now) {
-                    at(Working, "the job is running").into()
+                    at(Working, "the step is running").into()
                 } else {
                     self.assess_slot(service, slot, steps)
                 }
@@ -351,7 +353,7 @@ impl<'a> Evidence<'a> {
         let update = match service.update_state() {
             Some(state) if state.is_paused() => Some(self.update_failure(service, "paused")),
             Some(state) if state.is_active() && !is_running_step => {
-                Some(at(Verifying, "its update is under way"))
+                Some(at(Verifying, "replacing its containers"))
             }
             _ => match &spec.mode.replicated_job {
                 Some(job) if count < job.completions() => Some(at(Working, "the job is running")),
@@ -510,7 +512,7 @@ impl<'a> Evidence<'a> {
     }
 
     /// See [`ServiceProgress::is_settled`].
-    fn is_settled(self, service: &Service) -> bool {
+    pub(super) fn is_settled(self, service: &Service) -> bool {
         let spec = &service.spec;
         if is_scheduled(&spec.labels) || self.awaits_job(service) {
             return true;
@@ -518,6 +520,8 @@ impl<'a> Evidence<'a> {
         let slots = self.slots(service);
         let has_all_slots = if spec.mode.replicated.is_some() {
             slots.len() as u64 == spec.mode.replicas()
+        } else if spec.is_stopped() || self.state.is_global_nowhere(spec) {
+            true
         } else {
             let mut tasks = self.state.assignments_of(&service.id);
             !slots.is_empty() || tasks.any(|task| self.paused_holder(service, task).is_some())
@@ -537,9 +541,24 @@ impl<'a> Evidence<'a> {
                 && self.paused_holder(service, task).is_none()
                 && self.observed.get(&task.id).is_some_and(Observed::is_active)
         };
+        let config = spec.update_config.as_ref();
+        let tolerates_failures = config.is_some_and(|config| config.max_failure_ratio > 0);
+        let is_excused = |slot: &WantedSlot<'_>| tolerates_failures && slot.history.failures > 0;
         has_all_slots
-            && slots.iter().all(has_started)
+            && slots
+                .iter()
+                .all(|slot| has_started(slot) || is_excused(slot))
             && !self.state.assignments_of(&service.id).any(is_left_over)
+    }
+
+    /// Returns false if a task is known to have no process, or has ended before this leader's time.
+    pub(super) fn may_have_process(self, task: &Assignment) -> bool {
+        task.node.is_some()
+            && match self.observed.get(&task.id) {
+                Some(observed) if task.is_live() => !observed.is_exhausted,
+                Some(observed) => !observed.is_gone && !observed.state().is_terminal(),
+                None => task.is_live(),
+            }
     }
 
     /// Returns the paused node on which a global service's task stays, although its spec has changed.

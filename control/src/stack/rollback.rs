@@ -2,6 +2,10 @@
 
 use super::history::History;
 use super::*;
+use skep_model::project::{Operation, Verb};
+
+/// The source of the rollbacks that no user has ordered.
+const AUTOMATIC_SOURCE: &str = "automatic";
 
 /// Handles `stack rollback`.
 pub(super) fn requested(
@@ -108,11 +112,10 @@ pub(super) fn run(
         target == from && !is_automatic && history.status() == Some(RevisionStatus::Failed);
     if target == from && before.services == wanted.services && !is_retry {
         transaction.report.revision = Some(target);
-        return if std::mem::take(&mut history.record.rollout.is_automatic) {
-            history.store(transaction)
-        } else {
-            Ok(())
-        };
+        if std::mem::take(&mut history.record.rollout.is_automatic) {
+            history.store(transaction)?;
+        }
+        return record(transaction, stack, None, is_automatic);
     }
     restore(transaction, &history, &before, wanted, is_retry).map_err(|error| {
         ApiError::invalid(format!("cannot return to revision {target}: {error}"))
@@ -147,7 +150,32 @@ pub(super) fn run(
     };
     history.contents.insert(target, after);
     history.set_status(RevisionStatus::Deploying, "");
-    history.store(transaction)
+    history.store(transaction)?;
+    record(transaction, stack, Some(target), is_automatic)
+}
+
+/// Records a rollback as an operation. It has made `revision` the current one.
+fn record(
+    transaction: &mut Transaction<'_, '_>,
+    stack: &str,
+    revision: Option<u64>,
+    is_automatic: bool,
+) -> Result<(), ApiError> {
+    let services = transaction.state().revision_services(stack);
+    let all = services.map(|service| service.spec.name.clone()).collect();
+    transaction.report.changes =
+        changes::list(transaction.before(), transaction.state(), stack, &all);
+    lines::reword_for_project(transaction, stack);
+    let changed = verbs::changed_services(&transaction.report);
+    let awaited = &changed & &all;
+    let operation = Operation {
+        verb: Verb::Rollback,
+        source: if is_automatic { AUTOMATIC_SOURCE } else { "" }.to_owned(),
+        changed,
+        revision,
+        ..Operation::default()
+    };
+    operations::record(transaction, stack, operation, awaited)
 }
 
 /// Returns all services but the `kept` ones to the earlier revision. The failed revision stays the
@@ -178,6 +206,7 @@ pub(super) fn run_except(
     // No deploy has had these services together, so one may be another under its earlier name.
     container_names::check_within(transaction.state(), stack, &changed)?;
     retire_added_files(transaction, stack, &before);
+    record(transaction, stack, None, true)?;
     Ok(changed)
 }
 
@@ -225,7 +254,7 @@ fn restore(
         }
         // The owner has stopped it, and no revision records that.
         let is_stopped = match stored {
-            Some(stored) => stored.spec.stopped_replicas().is_some(),
+            Some(stored) => stored.spec.is_stopped(),
             None => history
                 .record
                 .rollout

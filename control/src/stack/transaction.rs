@@ -29,6 +29,11 @@ impl<'a, 'b> Transaction<'a, 'b> {
         &self.state
     }
 
+    /// Returns the state without the changes.
+    pub(super) fn before(&self) -> &'b State {
+        self.context.state
+    }
+
     /// Returns whether a node has a volume of this name.
     pub(super) fn has_volume(&self, name: &str) -> bool {
         (self.context.has_volume)(name)
@@ -96,7 +101,9 @@ impl<'a, 'b> Transaction<'a, 'b> {
         let accepted = self
             .accept(request)
             .map_err(|error| ApiError::invalid(format!("{object}: {error}")))?;
-        if let RequestReply::Service { warnings, .. } = accepted.reply {
+        if let RequestReply::Service { mut warnings, .. } = accepted.reply {
+            // `up` may update a service twice.
+            warnings.retain(|warning| !self.report.warnings.contains(warning));
             self.report.warnings.extend(warnings);
         }
         Ok(accepted.changes)
@@ -177,13 +184,22 @@ impl<'a, 'b> Transaction<'a, 'b> {
         self.report.actions.push(action);
         let count = &mut service.spec.task_template.force_update;
         *count = count.wrapping_add(1);
+        self.update_service(service.spec)
+    }
+
+    /// Gives an existing service another spec.
+    pub(super) fn update_service(&mut self, spec: ServiceSpec) -> Result<(), ApiError> {
+        let object = format!("service {}", spec.name);
+        let service = self.state.find_service(&spec.name)?;
         let request = Request::ServiceUpdate {
             service: service.id.to_string(),
             version: service.meta.version.index,
-            spec: Box::new(service.spec),
+            spec: Box::new(spec),
             rollback: false,
         };
-        let changes = self.evaluate(&object, request)?;
+        let mut changes = self.evaluate(&object, request)?;
+        // Which versions are unused is known only once the history is stored.
+        changes.retain(|change| !matches!(change, Change::RemoveFile(_)));
         self.apply(changes);
         Ok(())
     }

@@ -434,7 +434,7 @@ impl Evidence<'_> {
         let changed = scope.changed.iter();
         let mut changed = changed.filter_map(|name| state.service_named(name));
         // Nothing would show whether the new image works.
-        if changed.all(|service| service.spec.stopped_replicas().is_some()) {
+        if changed.all(|service| service.spec.is_stopped()) {
             return Some("its services are stopped".to_owned());
         }
         let steps = self.steps_of(stack);
@@ -442,7 +442,7 @@ impl Evidence<'_> {
         concerned.find_map(|name| {
             let service = state.service_named(name)?;
             let is_changed = scope.changed.contains(name);
-            if service.spec.stopped_replicas().is_some() {
+            if service.spec.is_stopped() {
                 // The new image would be blamed for the lack of its database.
                 let is_needed = !is_changed && scope.with_dependencies.contains(name);
                 return is_needed.then(|| format!("service {name} is stopped"));

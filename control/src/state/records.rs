@@ -102,6 +102,12 @@ pub(crate) const REBOOTS: RecordKind = RecordKind::for_managers("reboots", 16 <<
 /// Each stack's history, under its name.
 pub(crate) const STACK: RecordKind = RecordKind::for_managers("stack", 2 << 20);
 
+/// Each project's operations, under its name. One takes about 200 bytes.
+pub(crate) const PROJECT: RecordKind = RecordKind::for_managers("project", 2 << 20);
+
+/// How a project's container has ended for good, under its assignment's ID. One takes about 500 bytes.
+pub(crate) const TASK_RESULT: RecordKind = RecordKind::for_managers("task-result", 2 << 20);
+
 /// The objects of each retained revision of a stack. A service takes about 1.5 kB.
 pub(crate) const STACK_CONTENT: RecordKind = RecordKind::for_managers("stack-revision", 8 << 20);
 
@@ -150,6 +156,8 @@ const RESTORE_PLAN: RecordKind = RecordKind::for_managers("restore-plan", 4 << 2
 
 /// Every kind that this version knows. `request/restored_settings.rs` has a row for each.
 pub(crate) const KINDS: &[&RecordKind] = &[
+    &PROJECT,
+    &TASK_RESULT,
     &STACK,
     &STACK_CONTENT,
     &STACK_RELEASE,
@@ -207,6 +215,8 @@ impl RecordKind {
     /// Returns true if these records only follow other changes, so that the history omits them.
     pub(crate) fn is_bookkeeping(&self) -> bool {
         [
+            &PROJECT,
+            &TASK_RESULT,
             &STACK,
             &STACK_CONTENT,
             &STACK_RELEASE,
@@ -327,6 +337,14 @@ impl Record for alerts::Ledger {
 
 impl Record for health::AutomaticRollback {
     const KIND: &'static RecordKind = &AUTOMATIC_ROLLBACK;
+}
+
+impl Record for project::Project {
+    const KIND: &'static RecordKind = &PROJECT;
+}
+
+impl Record for Attempt {
+    const KIND: &'static RecordKind = &TASK_RESULT;
 }
 
 impl Record for stack::LatestRelease {
@@ -645,6 +663,8 @@ mod compat {
         skep_compat::json::<crate::state::key_holders::KeyHolder>("key-holder");
         skep_compat::json::<crate::state::kept_access::KeptAccess>("kept-access");
         skep_compat::json::<crate::state::kept_access::KeptImages>("kept-images");
+        skep_compat::json::<skep_model::project::Project>("project");
+        skep_compat::json::<skep_model::Attempt>("task-result");
         skep_compat::json::<skep_model::os::OsUpdate>("os-update");
         skep_compat::json::<skep_model::HostPath>("host-path");
         skep_compat::json::<skep_model::replication::ReplicatedVolume>("replicated-volume");

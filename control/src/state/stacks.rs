@@ -2,6 +2,7 @@
 
 use super::records::{BUNDLE_PASSPHRASE, Record, RecordKind, STACK, STACK_CONTENT};
 use super::*;
+use skep_model::error::ApiError;
 use skep_model::origin::ProjectServices;
 use skep_model::stack::{BundlePassphrase, StackContent, StackHistory};
 use skep_model::updates::{ProjectUpdates, Protection, Update, UpdateStage};
@@ -37,6 +38,22 @@ impl State {
         let mut services = self.stack_services(stack);
         let is_project = services.any(|service| is_compose(&service.spec.labels));
         replication::WaysBack { stack, is_project }
+    }
+
+    /// Refuses `what` if one of the `nodes` is too old for it. Every such refusal comes from here.
+    pub(crate) fn require_upgrade<'a>(
+        &self,
+        what: &str,
+        nodes: impl IntoIterator<Item = &'a NodeId>,
+    ) -> Result<(), ApiError> {
+        let mut nodes = nodes.into_iter().filter_map(|id| self.node(id));
+        match nodes.find(|node| node.runs_oldest_version()) {
+            None => Ok(()),
+            Some(node) => Err(ApiError::invalid(format!(
+                "{what} needs a newer skep on {}: run \"skep swarm upgrade\"",
+                node.display_name()
+            ))),
+        }
     }
 
     /// Returns the services that the stack's revisions record: all but its one-offs.

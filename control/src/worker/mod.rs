@@ -87,6 +87,11 @@ pub enum Step {
     Start { task: TaskId },
     /// Send the stop signal, then kill after `grace_ms`. Results in `Exited`.
     Stop { task: TaskId, grace_ms: u64 },
+    /// Send this signal at once, also while a `Stop` waits, and run no hook. May result in `Exited`.
+    Signal {
+        task: TaskId,
+        signal: project::StopSignal,
+    },
     /// Remove the container and its logs, killing it if it is still running. Results in `Removed`.
     Remove { task: TaskId },
     /// Restart a standalone container according to its restart policy.

@@ -36,8 +36,9 @@ impl Turn {
         None
     }
 
-    pub(super) fn delays_stop(&mut self, now: Millis) -> bool {
-        self.waits(now, STOP_WAIT_MS_MAX)
+    /// `timeout_ms` is the time that the owner has given each container for its stop.
+    pub(super) fn delays_stop(&mut self, now: Millis, timeout_ms: Option<u64>) -> bool {
+        self.waits(now, STOP_WAIT_MS_MAX + timeout_ms.unwrap_or(0))
     }
 
     fn waits(&mut self, now: Millis, ms_max: u64) -> bool {

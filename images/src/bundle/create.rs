@@ -127,6 +127,18 @@ pub fn create_delta(
     plan.write(writer, &mut |_, _| {})
 }
 
+/// Returns whether the image that a bundle would get under `name` exposes a port.
+pub fn exposes_port(options: &BundleOptions<'_>, name: &str) -> Result<bool> {
+    let mut plan = BundlePlan::new(options, None);
+    plan.add(name)
+        .map_err(|e| e.within(format_args!("image {name}")))?;
+    let mut configs = plan
+        .documents
+        .iter()
+        .filter_map(|(_, document)| ImageConfig::parse(document).ok());
+    Ok(configs.any(|config| config.exposes_port()))
+}
+
 /// The image that one source has under a given name.
 pub(super) struct SourceImage {
     target: Descriptor,

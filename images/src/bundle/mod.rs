@@ -34,7 +34,7 @@ mod source;
 mod variant;
 
 pub use create::{BundleOptions, create};
-pub use create::{create_delta, create_for};
+pub use create::{create_delta, create_for, exposes_port};
 pub use file::{Bundle, BundleImage};
 pub use head::BundleHead;
 #[cfg(target_os = "linux")]

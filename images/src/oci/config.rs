@@ -220,6 +220,10 @@ impl ImageConfig {
         .normalised()
     }
 
+    pub fn exposes_port(&self) -> bool {
+        !self.config.exposed_ports.is_empty()
+    }
+
     /// Returns the platform of an image that an index lists as `desc`.
     ///
     /// The index takes precedence, because the config of a cross-built image often names the

@@ -185,7 +185,12 @@ impl Store {
             .parse::<Reference>()
             .ok()
             .filter(|name| name.digest.is_none());
+        let config = record.variants.first().and_then(|variant| {
+            let document = self.inner.blobs.read_document(&variant.id).ok()?;
+            ImageConfig::parse(&document).ok()
+        });
         Ok(Distribution {
+            exposes_port: config.map(|config| config.exposes_port()),
             is_cached: tag_ref.is_some_and(|name| record.is_cached_from(&name)),
             descriptor: record.target,
             platforms,

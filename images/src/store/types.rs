@@ -129,6 +129,9 @@ pub struct Distribution {
     /// registry may have moved since.
     #[serde(default)]
     pub is_cached: bool,
+    /// Whether its config exposes a port. `None` if that was not read.
+    #[serde(default)]
+    pub exposes_port: Option<bool>,
 }
 
 /// The store's disk usage, for `system df`.

@@ -56,35 +56,15 @@ fn a_refused_deploy_changes_nothing() {
 }
 
 #[test]
-fn dockerd_gets_a_stack_in_steps() {
+fn dockerd_gets_no_stack() {
     let dockerd = Dockerd::start();
-    dockerd
-        .docker(&["swarm", "init", "--advertise-addr", "127.0.0.1"])
-        .ok();
-    let stack = |args: &str, secret: &str| {
-        let text = format!(
-            "services: {{web: {{image: web, secrets: [key], deploy: {{replicas: 0}}}}}}\n\
-             secrets: {{key: {{{secret}}}}}"
-        );
+    let stack = |args: &str| {
         let mut command = Command::new(skep());
         command
             .args(["-H", &dockerd.host(), "stack"])
             .args(args.split(' '));
-        run_with_input(&mut command, text.as_bytes())
+        run_with_input(&mut command, b"services: {web: {image: web}}")
     };
-    let deploy = "deploy --resolve-image never -c - shop";
-    let own = "content: a";
-    stack(deploy, "external: true").fails_with("secret not found: key");
-    stack(&format!("{deploy} --rollback-on-failure"), own).fails_with("needs a skep node");
-    assert!(
-        stack(deploy, own)
-            .ok()
-            .contains("Creating network shop_default")
-    );
-    assert!(
-        stack(deploy, own)
-            .ok()
-            .contains("Updating service shop_web")
-    );
-    stack("history shop", own).fails_with("runs an older skep or none");
+    stack("deploy -c - shop").fails_with("is a Docker daemon");
+    stack("history shop").fails_with("runs an older skep or none");
 }

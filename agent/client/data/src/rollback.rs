@@ -6,7 +6,8 @@ use skep_console::Interrupt;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::text::printable;
 use skep_deploy::rollout::Screen;
-use skep_deploy::stack::wait_for_restarts;
+use skep_deploy::swarm::check_operable;
+use skep_model::project::Goal;
 use skep_model::replication::WaysBack;
 use skep_model::stack::StackReport;
 use skep_types::replication::Restore;
@@ -96,6 +97,7 @@ impl Rollback<'_> {
 
     pub fn run(&self, client: &Client) -> CliResult {
         let name = self.ways_back.stack;
+        check_operable(client)?;
         let report = match &self.data {
             Data::Stays => self.without_data(client)?,
             Data::Returns { point } | Data::Instant { point } => self.with_data(client, point)?,
@@ -108,10 +110,7 @@ impl Rollback<'_> {
             ));
         };
         let interrupt = Interrupt::install(self.detaches)?;
-        if !self.detaches && screen.follow(name, revision, Vec::new(), &interrupt)? {
-            if self.data != Data::Stays {
-                wait_for_restarts(client, name, &interrupt)?;
-            }
+        if !self.detaches && screen.follow(name, &report, Goal::Working, Some(&interrupt))? {
             let noun = if self.ways_back.is_project {
                 "Project"
             } else {

@@ -41,9 +41,7 @@ pub(crate) fn adopt_in_place(client: &Client, project: &mut Project, stack: &str
         return Ok(());
     }
     let volumes = all_volumes(client)?;
-    let is_idle = deployed
-        .iter()
-        .all(|service| service.spec.stopped_replicas().is_some());
+    let is_idle = deployed.iter().all(|service| service.spec.is_stopped());
     let info = client.info()?;
     let dir = fs::canonicalize(&project.dir)?;
     let label = format!("{}:{}", info.swarm.node_id, dir.display());

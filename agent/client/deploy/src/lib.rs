@@ -15,7 +15,6 @@ pub mod compose;
 mod look;
 pub mod names;
 pub mod origin;
-mod plan;
 pub mod project;
 mod project_files;
 pub mod rollout;

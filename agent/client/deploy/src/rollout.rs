@@ -1,4 +1,4 @@
-//! Shows a deploy or a rollback on the terminal, up to the leader's verdict.
+//! Shows an operation on the terminal, up to the leader's verdict.
 
 use skep_bundle::follower::Follower;
 use skep_bundle::route::{Events, output_of, warnings_of};
@@ -11,9 +11,10 @@ use skep_console::exit::{self, CliResult, Exit};
 use skep_console::text::printable;
 use skep_console::{progress, stdcopy};
 use skep_model::TaskId;
-use skep_model::stack::{ServiceChange, StackReport};
+use skep_model::project::{Goal, Receipt};
+use skep_model::stack::StackReport;
 use skep_types::bundle::{DeployEvent, Failure};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -28,26 +29,22 @@ const LAST_BYTES_MAX: u64 = 64 << 10;
 /// How long to wait for it. The task's node may be gone.
 const LOGS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A deploy that the daemon has committed.
+/// A deploy that the leader has committed.
 pub struct Accepted {
     pub stack: String,
-    pub services: Vec<String>,
-    /// `None` if the daemon has recorded none, or if the route has already given the verdict.
-    pub revision: Option<u64>,
-    pub changes: Vec<ServiceChange>,
+    /// It has no receipt if the route has already given the verdict.
+    pub report: StackReport,
 }
 
 pub struct Screen<'a> {
     client: &'a Client,
     is_quiet: bool,
-    /// It shows the leader's plan, and not each object and image that was sent.
-    shows_plan: bool,
+    /// It names no image that was sent, and no step of an ordinary start.
+    is_brief: bool,
     /// It writes to standard error, as Compose does, so that a command's own output stays apart.
     uses_stderr: bool,
     /// When it stops waiting for a verdict.
     deadline: Option<Instant>,
-    /// The services that the command restarts by itself, which the plan must not call unchanged.
-    restarted: BTreeSet<String>,
     progress: progress::Display,
     /// For each service, a routine status that is not shown yet, and when it began.
     routine: BTreeMap<String, (String, Instant)>,
@@ -60,10 +57,9 @@ impl<'a> Screen<'a> {
         Self {
             client,
             is_quiet,
-            shows_plan: false,
+            is_brief: false,
             uses_stderr: false,
             deadline: None,
-            restarted: BTreeSet::new(),
             progress: progress::Display::default(),
             routine: BTreeMap::new(),
             last_lines: String::new(),
@@ -72,7 +68,7 @@ impl<'a> Screen<'a> {
 
     pub fn for_up(client: &'a Client) -> Self {
         Self {
-            shows_plan: true,
+            is_brief: true,
             ..Self::new(client, false)
         }
     }
@@ -83,10 +79,6 @@ impl<'a> Screen<'a> {
             uses_stderr: true,
             ..Self::for_up(client)
         }
-    }
-
-    pub fn expect_restarts(&mut self, services: BTreeSet<String>) {
-        self.restarted = services;
     }
 
     pub fn set_deadline(&mut self, deadline: Option<Instant>) {
@@ -110,13 +102,8 @@ impl<'a> Screen<'a> {
     }
 
     pub fn show_report(&self, report: &StackReport) -> CliResult {
-        let lines = if self.shows_plan {
-            crate::plan::lines(&report.changes, &self.restarted)
-        } else {
-            report.actions.clone()
-        };
-        for line in lines {
-            self.say(&line)?;
+        for line in &report.actions {
+            self.say(line)?;
         }
         for warning in &report.warnings {
             // The owner must learn that a release cannot be undone before its tasks touch the data.
@@ -134,7 +121,7 @@ impl<'a> Screen<'a> {
     pub fn show(&mut self, event: &DeployEvent) -> CliResult {
         if let DeployEvent::Progress(message) = event {
             let is_name = !message.stream.is_empty();
-            return if self.is_quiet || is_name && self.shows_plan {
+            return if self.is_quiet || is_name && self.is_brief {
                 Ok(())
             } else {
                 self.progress.show(message, self.output())
@@ -149,7 +136,7 @@ impl<'a> Screen<'a> {
                 subject,
                 text,
                 is_routine,
-            } if self.shows_plan => {
+            } if self.is_brief => {
                 self.routine.remove(subject);
                 if *is_routine {
                     self.routine
@@ -175,37 +162,27 @@ impl<'a> Screen<'a> {
         )))
     }
 
-    /// Returns true once `revision` is deployed and `services` work, or false if the user stops
+    /// Returns true once the operation of a `report` has reached its `goal`, or false if the user stops
     /// waiting.
     pub fn follow(
         &mut self,
         stack: &str,
-        revision: u64,
-        services: Vec<String>,
-        interrupt: &Interrupt,
+        report: &StackReport,
+        goal: Goal,
+        interrupt: Option<&Interrupt>,
     ) -> CliResult<bool> {
-        self.follow_with(
-            stack,
-            Follower::new(stack, revision, services, false),
-            interrupt,
-        )
-    }
-
-    /// Like [`Self::follow`], until the `follower` ends.
-    pub fn follow_with(
-        &mut self,
-        stack: &str,
-        follower: Follower,
-        interrupt: &Interrupt,
-    ) -> CliResult<bool> {
-        let mut follower = follower.with_clock(wait::now);
+        let Some(receipt) = &report.receipt else {
+            return Ok(true);
+        };
+        self.is_brief |= report.is_project;
+        let mut follower = follower(stack, receipt, goal);
         let mut silent_since = wait::now();
-        let wait = Wait::begin()
-            .deadline(self.deadline)
-            .interruptible(interrupt);
+        let mut wait = Wait::begin().deadline(self.deadline);
+        if let Some(interrupt) = interrupt {
+            wait = wait.interruptible(interrupt);
+        }
         let outcome = wait.until(|wait| {
-            for event in look(self.client, stack, &mut follower) {
-                self.show(&event)?;
+            if self.look(&mut follower)? {
                 silent_since = wait::now();
             }
             if wait::now() - silent_since >= REMINDER_INTERVAL && !self.is_quiet {
@@ -214,14 +191,6 @@ impl<'a> Screen<'a> {
                     printable(&follower.awaited())
                 ));
                 silent_since = wait::now();
-            }
-            self.routine
-                .retain(|service, (text, _)| follower.has_status(service, text));
-            let lasting = self
-                .routine
-                .extract_if(.., |_, (_, began)| wait::now() - *began >= ROUTINE_TIME);
-            for (service, (text, _)) in lasting.collect::<Vec<_>>() {
-                self.say(&format!("{service}: {text}"))?;
             }
             let Some(pause) = follower.pause() else {
                 return Ok(Some(()));
@@ -245,18 +214,78 @@ impl<'a> Screen<'a> {
         }
     }
 
+    /// Waits for the leader's verdict on a stack's deploy, and ends a project's with its result.
+    pub(crate) fn finish(
+        &mut self,
+        stack: &str,
+        report: &StackReport,
+        interrupt: &Interrupt,
+    ) -> CliResult {
+        if self.follow(stack, report, Goal::Working, Some(interrupt))? && report.is_project {
+            self.say_result(stack, report)?;
+        }
+        Ok(())
+    }
+
+    /// Asks the leader once, and shows what is new. Returns false if nothing is.
+    pub(crate) fn look(&mut self, follower: &mut Follower) -> CliResult<bool> {
+        let events = match self
+            .client
+            .operation_status(follower.stack(), follower.query())
+        {
+            Ok(status) => follower.on_status(status),
+            Err(error) => {
+                // The next leader may be a board that has yet to be upgraded.
+                let may_pass = error
+                    .status
+                    .is_none_or(|status| status >= 500 || status == 404);
+                follower.on_error(&error.to_string(), may_pass)
+            }
+        };
+        for event in &events {
+            self.show(event)?;
+        }
+        self.routine
+            .retain(|service, (text, _)| follower.has_status(service, text));
+        let lasting = self
+            .routine
+            .extract_if(.., |_, (_, began)| wait::now() - *began >= ROUTINE_TIME);
+        for (service, (text, _)) in lasting.collect::<Vec<_>>() {
+            self.say(&format!("{service}: {text}"))?;
+        }
+        Ok(!events.is_empty())
+    }
+
+    /// Prints the last line of a project's deploy.
+    pub fn say_result(&self, project: &str, report: &StackReport) -> CliResult {
+        let revision = report
+            .revision
+            .map(|number| format!(", at revision {number}"));
+        if report.actions.is_empty() {
+            self.say(&format!(
+                "Project {project} is up, and nothing has changed."
+            ))
+        } else {
+            self.say(&format!(
+                "Project {project} is up{}.",
+                revision.unwrap_or_default()
+            ))
+        }
+    }
+
     fn read_last_lines(&mut self, task: &TaskId) {
         let client = Client::new(self.client.host().clone());
         let id = task.as_str().to_owned();
         let (sender, receiver) = mpsc::channel();
         std::thread::spawn(move || sender.send(last_lines(&client, &id)));
         if let Ok(Some(lines)) = receiver.recv_timeout(LOGS_TIMEOUT) {
-            self.last_lines = format!(
-                "The last lines of the failed container (task {}):\n{lines}",
-                task.as_str()
-            );
+            self.last_lines = format!("The last lines of the failed container:\n{lines}");
         }
     }
+}
+
+pub(crate) fn follower(stack: &str, receipt: &Receipt, goal: Goal) -> Follower {
+    Follower::new(stack, receipt.clone(), goal, wait::now)
 }
 
 /// Shows the route's response. Returns the deploy's failure as a value, because its cause may have
@@ -275,17 +304,12 @@ pub(crate) fn show_events(
         match event {
             DeployEvent::Accepted {
                 stack,
-                services,
-                report,
+                mut report,
                 has_verdict,
+                ..
             } => {
-                let revision = report.revision.filter(|_| !has_verdict);
-                let accepted = Accepted {
-                    stack,
-                    services,
-                    revision,
-                    changes: report.changes,
-                };
+                report.receipt.take_if(|_| has_verdict);
+                let accepted = Accepted { stack, report };
                 if has_verdict {
                     judged = Some(accepted);
                 } else {
@@ -298,17 +322,6 @@ pub(crate) fn show_events(
                 }
             }
             _ => {}
-        }
-    }
-}
-
-/// Polls the stack's state once, and returns the events since the previous poll.
-fn look(client: &Client, stack: &str, follower: &mut Follower) -> Vec<DeployEvent> {
-    match client.inspect_stack(stack) {
-        Ok(state) => follower.on_state(&state),
-        Err(error) => {
-            let may_pass = error.status.is_none_or(|status| status >= 500);
-            follower.on_error(&error.to_string(), may_pass)
         }
     }
 }

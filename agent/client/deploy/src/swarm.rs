@@ -6,8 +6,10 @@ use skep_client::wait::{Outcome, Wait};
 use skep_client::{Client, RequestError, RequestErrorKind, RequestResult};
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::slow_note::SlowNote;
+use skep_model::project::StatusQuery;
 use skep_types::node::Node;
 use skep_types::service::Service;
+use skep_types::stack::NEEDS_UPGRADE;
 use skep_types::state::LocalNodeState;
 use skep_types::volume::Location;
 use std::time::Duration;
@@ -67,6 +69,16 @@ pub(crate) fn explain_docker(client: &Client, error: RequestError) -> Exit {
         return not_skep(client);
     }
     error.into()
+}
+
+/// Fails unless the node and its leader take operations from this client. It precedes every change of a
+/// project or a stack.
+pub fn check_operable(client: &Client) -> CliResult {
+    match client.operation_status("any", &StatusQuery::default()) {
+        Err(error) if error.is_not_found() && is_docker(client)? => Err(not_skep(client)),
+        Err(error) if error.is_not_found() => Err(Exit::failure(NEEDS_UPGRADE)),
+        answer => if_in_swarm(client, answer).map(drop),
+    }
 }
 
 /// Returns `None` if a request to the leader has failed because the node is in no swarm.

@@ -1,9 +1,11 @@
 //! Writes a bundle to its file.
 
 use indicatif::{ProgressBar, ProgressStyle};
+use skep_compose::Specs;
 use skep_console::draft;
 use skep_console::exit::CliResult;
-use skep_images::bundle::{BundleOptions, create};
+use skep_images::bundle::{BundleOptions, create, exposes_port};
+use skep_model::ComposeNames;
 use std::path::Path;
 
 pub fn write_bundle(output: &Path, recipe: &BundleOptions<'_>) -> CliResult {
@@ -20,4 +22,29 @@ pub fn write_bundle(output: &Path, recipe: &BundleOptions<'_>) -> CliResult {
     })?;
     bar.finish_and_clear();
     Ok(())
+}
+
+/// Refuses the services that may be meant to run once, or to return after a reboot. Nobody watches the
+/// deploy of a bundle, so nobody would hear which of these it has chosen.
+pub fn check_restart_policies(specs: &Specs, recipe: &BundleOptions<'_>) -> CliResult {
+    let mut unclear = Vec::new();
+    for spec in &specs.services {
+        let container = &spec.task_template.container_spec;
+        if !specs.without_restart.contains(&spec.name)
+            || container.runs_image_command() && exposes_port(recipe, &container.image)?
+        {
+            continue;
+        }
+        let names = ComposeNames::of(&spec.name, &spec.labels);
+        unclear.push(names.map_or(spec.name.as_str(), |names| names.service));
+    }
+    if unclear.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "nothing shows whether these services are to run again after a crash or a reboot: {}\n\
+         Give each restart: unless-stopped, or restart: \"no\".",
+        unclear.join(", ")
+    )
+    .into())
 }

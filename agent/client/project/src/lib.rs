@@ -38,7 +38,7 @@ mod prepare;
 mod selected;
 pub mod upgrade;
 
-pub use bundle_file::write_bundle;
+pub use bundle_file::{check_restart_policies, write_bundle};
 pub use contents::{Contents, read_content};
 pub use environment::{Environment, means_on};
 pub use load::{NAME_VARIABLE, Project, Reading, project_name};

@@ -277,6 +277,7 @@ pub(crate) fn pack(
         key: None,
         comment: "",
     };
+    skep_project::check_restart_policies(&contents.specs, &recipe)?;
     skep_project::write_bundle(&packed.path, &recipe)?;
     crate::leaks::name_public_values(&Bundle::open(&packed.path, &[])?, &env_values)?;
     Ok(packed)

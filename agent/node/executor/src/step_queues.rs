@@ -40,6 +40,8 @@ impl StepQueues {
             | Step::Stop { task, .. }
             | Step::Remove { task }
             | Step::Measure { task } => task.0.clone(),
+            // It must not wait behind the `Stop` that it is to end.
+            Step::Signal { task, .. } => format!("signal {task}"),
             Step::RestartLocal { container } => container.0.clone(),
             Step::KeepFiles { .. } => FILES_QUEUE.to_owned(),
         };

@@ -1,21 +1,17 @@
-//! Turns the states of a stack, as its leader reports them, into the events of one revision's
-//! rollout. Every deploy and rollback that waits does so through this.
+//! Turns the statuses of an operation, as the leader reports them, into events. Every command that waits
+//! for a project or a stack does so through this.
 //!
-//! Invariant: the verdict is the leader's. This only decides when to stop waiting for one.
+//! Invariant: the verdict is the leader's. This only measures how long nothing has changed, and how long
+//! no leader has answered.
 
 use skep_model::TaskId;
-use skep_model::stack::{RevisionStatus, ServicePhase, StackHistory, StackRevision};
+use skep_model::project::{Goal, OperationStatus, Receipt, StatusQuery};
 use skep_types::bundle::{Cause, DeployEvent, Failure};
-use skep_types::stack::Stack;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// How long the leader may be away. It covers an election and an agent's restart.
-const OUTAGE_MAX: Duration = Duration::from_secs(120);
-/// How long to wait for nothing but a node. The leader fails a task that fits on none sooner.
-const NODE_WAIT_MAX: Duration = Duration::from_secs(120);
-/// How long to wait for anything else while nothing changes.
-const SILENCE_MAX: Duration = Duration::from_secs(1900);
+/// How long the leader may be away, from its last answer on. It covers an election and an agent's restart.
+pub const OUTAGE_MAX: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A task usually starts within milliseconds, so the first looks come this soon.
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -23,18 +19,12 @@ const PROBATION_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 pub struct Follower {
     stack: String,
-    revision: u64,
-    /// The services of the deploy. The leader's verdict covers only those that it changed.
-    services: Vec<String>,
-    /// It waits for as long as the leader does, and through the revision's first ten minutes.
-    is_patient: bool,
-    /// It waits only until the services' tasks have started.
-    ends_at_start: bool,
-    is_deployed: bool,
+    query: StatusQuery,
     is_finished: bool,
-    statuses: BTreeMap<String, String>,
+    /// What each subject waits for.
+    waits: BTreeMap<String, String>,
+    /// The failed tasks and the warnings that it has passed on.
     failed_tasks: BTreeSet<TaskId>,
-    /// The warnings that it has passed on.
     warnings: BTreeSet<String>,
     changed_at: Instant,
     answered_at: Instant,
@@ -42,46 +32,41 @@ pub struct Follower {
 }
 
 impl Follower {
-    pub fn new(stack: &str, revision: u64, services: Vec<String>, is_patient: bool) -> Self {
+    /// With [`Goal::Proven`], it first waits for [`Goal::Working`], for as long as the leader does.
+    pub fn new(stack: &str, receipt: Receipt, goal: Goal, clock: fn() -> Instant) -> Self {
+        let is_unattended = goal == Goal::Proven;
         Self {
             stack: stack.to_owned(),
-            revision,
-            services,
-            is_patient,
-            ends_at_start: false,
-            is_deployed: false,
+            query: StatusQuery {
+                receipt,
+                goal: if is_unattended { Goal::Working } else { goal },
+                is_unattended,
+            },
             is_finished: false,
-            statuses: BTreeMap::new(),
+            waits: BTreeMap::new(),
             failed_tasks: BTreeSet::new(),
             warnings: BTreeSet::new(),
-            changed_at: Instant::now(),
-            answered_at: Instant::now(),
-            clock: Instant::now,
-        }
-    }
-
-    /// Makes it measure its limits by `clock`, from now on.
-    pub fn with_clock(self, clock: fn() -> Instant) -> Self {
-        Self {
             changed_at: clock(),
             answered_at: clock(),
             clock,
-            ..self
         }
     }
 
-    /// Makes it end as soon as the tasks have started. The leader judges them all the same.
-    pub fn until_started(mut self) -> Self {
-        self.ends_at_start = true;
-        self
+    pub fn stack(&self) -> &str {
+        &self.stack
     }
 
-    /// Returns the time until the next look at the stack, or `None` after the last event.
+    /// Returns what to ask the leader next.
+    pub fn query(&self) -> &StatusQuery {
+        &self.query
+    }
+
+    /// Returns the time until the next question, or `None` after the last event.
     pub fn pause(&self) -> Option<Duration> {
-        match self.is_deployed {
+        match self.query.goal {
             _ if self.is_finished => None,
-            true => Some(PROBATION_POLL_INTERVAL),
-            false => Some(poll_interval(self.changed_at)),
+            Goal::Proven => Some(PROBATION_POLL_INTERVAL),
+            _ => Some(poll_interval(self.changed_at)),
         }
     }
 
@@ -89,177 +74,61 @@ impl Follower {
     pub fn on_error(&mut self, message: &str, may_pass: bool) -> Vec<DeployEvent> {
         if may_pass && (self.clock)() - self.answered_at < OUTAGE_MAX {
             let stack = self.stack.clone();
-            return self.status(&stack, message, false).into_iter().collect();
+            return self.wait(&stack, message, false).into_iter().collect();
         }
-        let message = format!("was accepted, but its outcome is unknown: {message}");
-        vec![self.fail(Cause::Unavailable, &message)]
-    }
-
-    pub fn on_state(&mut self, stack: &Stack) -> Vec<DeployEvent> {
-        self.answered_at = (self.clock)();
-        let history = &stack.history;
-        let Some(own) = history.revision(self.revision) else {
-            return self.end(Cause::Rollout, "was removed");
-        };
-        let mut events = Vec::from_iter(self.blame(own.failed_task.as_ref()));
-        let is_current = history.rollout.revision == self.revision;
-        for warning in stack.missed_points.iter().filter(|_| is_current) {
-            if self.warnings.insert(warning.clone()) {
-                events.push(DeployEvent::Warning(format!("WARNING: {warning}")));
-            }
-        }
-        let is_open = matches!(
-            own.status,
-            RevisionStatus::Deploying | RevisionStatus::Deployed
+        let verb = self.query.receipt.verb.as_str();
+        let message = format!(
+            "the {verb} of {} was accepted, but its outcome is unknown: {message}",
+            self.stack
         );
-        if self.ends_at_start && is_current && is_open && self.have_started(stack) {
-            self.is_finished = true;
-            events.extend(self.service_warnings(stack));
-            return events;
-        }
-        match own.status {
-            RevisionStatus::Deployed if self.is_deployed => {
-                self.is_finished = !is_current || !own.is_unproven;
-            }
-            RevisionStatus::Deployed => events.extend(self.finish(stack, is_current)),
-            RevisionStatus::Deploying if self.is_deployed => self.is_finished = true,
-            RevisionStatus::Deploying => events.extend(self.wait(stack)),
-            RevisionStatus::Failed => match sequel(history, own) {
-                Some(sequel) => {
-                    events.extend(self.service_warnings(stack));
-                    let remedy = data_remedy(&self.stack, stack);
-                    let message = format!("failed: {}\n{sequel}{remedy}", own.message);
-                    events.push(self.fail(Cause::Rollout, &message));
-                }
-                None => {
-                    let name = self.stack.clone();
-                    let target = history.rollout.revision;
-                    let text = format!("rolling back to revision {target}");
-                    events.extend(self.status(&name, &text, false));
-                    events.extend(self.wait(stack));
-                }
-            },
-            _ => events
-                .extend(self.end(Cause::Rollout, &format!("was interrupted: {}", own.message))),
-        }
-        events
+        vec![self.fail(Cause::Unavailable, message)]
     }
 
-    /// A task that starts after failures has not shown that it will stay.
-    fn have_started(&self, stack: &Stack) -> bool {
-        self.services.iter().all(|name| {
-            let progress = stack.services.get(name);
-            progress.is_some_and(|progress| {
-                progress.is_settled && progress.phase < ServicePhase::Restarting
-            })
-        })
-    }
-
-    /// Shows what the services wait for, and gives up if that does not change.
-    fn wait(&mut self, stack: &Stack) -> Vec<DeployEvent> {
+    pub fn on_status(&mut self, status: OperationStatus) -> Vec<DeployEvent> {
+        self.answered_at = (self.clock)();
         let mut events = Vec::new();
-        for (name, progress) in &stack.services {
-            events.extend(self.status(name, &progress.reason, progress.is_routine));
-            events.extend(self.blame(progress.failed_task.as_ref()));
+        for task in status.failed_tasks {
+            if self.failed_tasks.insert(task.clone()) {
+                events.push(DeployEvent::TaskFailed(task));
+            }
         }
-        // A rollback may remove the failing tasks, and with them what their nodes have reported.
-        if stack
-            .services
-            .values()
-            .any(|progress| progress.phase >= ServicePhase::Restarting)
+        let count = self.waits.len();
+        self.waits
+            .retain(|subject, _| status.waits.iter().any(|wait| wait.subject == *subject));
+        if self.waits.len() < count {
+            self.changed_at = self.answered_at;
+        }
+        for wait in &status.waits {
+            events.extend(self.wait(&wait.subject, &wait.text, wait.is_routine));
+        }
+        for warning in status.warnings {
+            if self.warnings.insert(warning.clone()) {
+                events.push(DeployEvent::Warning(warning));
+            }
+        }
+        let unchanged_for = self.answered_at.saturating_duration_since(self.changed_at);
+        let exhausted = status
+            .patience
+            .filter(|patience| unchanged_for >= Duration::from_millis(patience.milliseconds));
+        if let Some(message) = status
+            .failure
+            .or(exhausted.map(|patience| patience.failure))
         {
-            events.extend(self.service_warnings(stack));
-        }
-        let worst = stack
-            .services
-            .iter()
-            .max_by_key(|(_, progress)| progress.phase);
-        let Some((name, progress)) = worst.filter(|_| !self.is_patient) else {
-            return events;
-        };
-        let has_phase = |phase| stack.services.values().any(|other| other.phase == phase);
-        let limit = match progress.phase {
-            // The leader gives a step that others wait for all the time that it takes.
-            phase if phase > ServicePhase::Working && has_phase(ServicePhase::Working) => {
-                Duration::MAX
-            }
-            ServicePhase::Blocked => NODE_WAIT_MAX,
-            // An update may pause between two tasks for as long as its spec says.
-            _ if has_phase(ServicePhase::Verifying) => Duration::MAX,
-            _ => SILENCE_MAX,
-        };
-        if (self.clock)() - self.changed_at >= limit {
-            let message = format!(
-                "is not deployed yet: service {name}: {}\nThe leader goes on with it: see \"{}\".",
-                progress.reason,
-                stack.ways_back(&self.stack).history()
-            );
-            events.push(self.fail(Cause::Rollout, &message));
+            events.push(self.fail(Cause::Rollout, message));
+        } else if status.is_done && self.query.goal == Goal::Working {
+            events.push(DeployEvent::Deployed(status.converged));
+            self.is_finished = !self.query.is_unattended;
+            self.query.goal = Goal::Proven;
+        } else {
+            self.is_finished = status.is_done;
         }
         events
     }
 
-    /// Ends the wait for a revision that is deployed, once its unchanged services work too.
-    fn finish(&mut self, stack: &Stack, is_current: bool) -> Vec<DeployEvent> {
-        let own = self.services.iter().filter(|_| is_current);
-        let own: Vec<_> = own
-            .filter_map(|name| stack.services.get_key_value(name))
-            .collect();
-        let is_on_its_way = |phase| {
-            matches!(
-                phase,
-                ServicePhase::Working | ServicePhase::Verifying | ServicePhase::Starting
-            )
-        };
-        let is_any_on_its_way = own.iter().any(|(_, other)| is_on_its_way(other.phase));
-        let mut events = Vec::new();
-        for (name, progress) in &own {
-            match progress.phase {
-                ServicePhase::Converged => {}
-                phase if is_on_its_way(phase) => return self.wait(stack),
-                // It may be waiting for that one, as after a restore has started both again.
-                ServicePhase::Blocked if is_any_on_its_way => return self.wait(stack),
-                // A container that a user has killed or removed returns, and has not crashed again.
-                ServicePhase::Restarting if !self.is_patient => return self.wait(stack),
-                _ => {
-                    let reason = &progress.reason;
-                    let message =
-                        format!("is deployed, but service {name} does not work: {reason}");
-                    events.extend(self.blame(progress.failed_task.as_ref()));
-                    events.push(self.fail(Cause::Rollout, &message));
-                    return events;
-                }
-            }
-        }
-        if is_current {
-            events.extend(self.service_warnings(stack));
-        }
-        let names = own.into_iter().map(|(name, _)| name.clone());
-        events.push(DeployEvent::Deployed(names.collect()));
-        self.is_deployed = true;
-        self.is_finished = !self.is_patient;
-        events
-    }
-
-    /// Returns what the nodes newly report of the tasks, such as files that they held back or set aside.
-    fn service_warnings(&mut self, stack: &Stack) -> Vec<DeployEvent> {
-        let mut events = Vec::new();
-        for name in &self.services {
-            let progress = stack.services.get(name);
-            for warning in progress.iter().flat_map(|progress| &progress.warnings) {
-                let warning = format!("WARNING: service {name}: {warning}");
-                if self.warnings.insert(warning.clone()) {
-                    events.push(DeployEvent::Warning(warning));
-                }
-            }
-        }
-        events
-    }
-
-    /// Describes what it waits for, by the latest statuses.
+    /// Describes what it waits for.
     pub fn awaited(&self) -> String {
-        let current = self.statuses.iter().filter(|(_, text)| !text.is_empty());
-        let lines: Vec<String> = current
+        let waits = self.waits.iter();
+        let lines: Vec<String> = waits
             .map(|(subject, text)| format!("{subject}: {text}"))
             .collect();
         if lines.is_empty() {
@@ -268,40 +137,26 @@ impl Follower {
         lines.join("; ")
     }
 
-    /// Returns true if `text` is still the latest status of `subject`.
+    /// Returns true if `subject` still waits for `text`.
     pub fn has_status(&self, subject: &str, text: &str) -> bool {
-        self.statuses
-            .get(subject)
-            .is_some_and(|latest| latest == text)
+        self.waits.get(subject).is_some_and(|latest| latest == text)
     }
 
-    fn status(&mut self, subject: &str, text: &str, is_routine: bool) -> Option<DeployEvent> {
-        let before = self.statuses.insert(subject.to_owned(), text.to_owned());
+    fn wait(&mut self, subject: &str, text: &str, is_routine: bool) -> Option<DeployEvent> {
+        let before = self.waits.insert(subject.to_owned(), text.to_owned());
         if before.as_deref() == Some(text) {
             return None;
         }
         self.changed_at = (self.clock)();
-        (!text.is_empty()).then(|| DeployEvent::Status {
+        Some(DeployEvent::Status {
             subject: subject.to_owned(),
             text: text.to_owned(),
             is_routine,
         })
     }
 
-    fn blame(&mut self, task: Option<&TaskId>) -> Option<DeployEvent> {
-        let task = task.filter(|task| self.failed_tasks.insert((*task).clone()));
-        task.cloned().map(DeployEvent::TaskFailed)
-    }
-
-    /// Like `fail`, but what replaces or removes a revision that was deployed is no news of it.
-    fn end(&mut self, cause: Cause, what: &str) -> Vec<DeployEvent> {
-        let failure = self.fail(cause, what);
-        Vec::from_iter((!self.is_deployed).then_some(failure))
-    }
-
-    fn fail(&mut self, cause: Cause, what: &str) -> DeployEvent {
+    fn fail(&mut self, cause: Cause, message: String) -> DeployEvent {
         self.is_finished = true;
-        let message = format!("revision {} of {} {what}", self.revision, self.stack);
         DeployEvent::Failed(Failure::new(cause, message))
     }
 }
@@ -311,64 +166,82 @@ pub fn poll_interval(changed_at: Instant) -> Duration {
     (changed_at.elapsed() / 8).clamp(FIRST_POLL_INTERVAL, POLL_INTERVAL)
 }
 
-/// Returns the advice on how to undo what a failed revision may have done to the data. A rollback changes no data.
-fn data_remedy(name: &str, stack: &Stack) -> String {
-    let rollout = &stack.history.rollout;
-    // A new stack has had no earlier data to change, and an owner's rollback is no migration.
-    let is_way_back = rollout.rolled_back_from.is_some() && !rollout.is_automatic;
-    let is_first = stack.history.revisions.len() < 2;
-    if !stack.has_data || is_first && !rollout.inherits_data || is_way_back {
-        return String::new();
-    }
-    let ways_back = stack.ways_back(name);
-    let remedy = if stack.has_restore_points && is_first && stack.is_project {
-        format!(
-            "run `skep compose -p {name} stop`, and {}",
-            ways_back.other_points("VOLUME")
-        )
-    } else if stack.has_restore_points && is_first {
-        "`skep volume points VOLUME` lists the point from before it, and `skep volume restore VOLUME POINT` \
-         returns to that"
-            .to_owned()
-    } else if stack.has_restore_points {
-        let command = ways_back.rollback_with_data(None);
-        format!("`{command}` returns to the data from before it")
-    } else {
-        format!(
-            "only a backup undoes that, at the cost of all later writes: `skep backup restore --force FILE {name}`"
-        )
-    };
-    format!("\nThe failed revision may have changed the data. If it has, {remedy}.")
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skep_model::project::{Patience, Waiting};
+    use std::cell::Cell;
 
-/// Says what runs instead of a revision that failed. Returns `None` while a rollback is under way.
-fn sequel(history: &StackHistory, failed: &StackRevision) -> Option<String> {
-    let current = history.current()?;
-    let number = current.number;
-    // The leader may roll back further, if the first target fails too.
-    let is_rollback = history.rollout.rolled_back_from == Some(failed.number)
-        || history.rollout.is_automatic && number < failed.number;
-    Some(match current.status {
-        _ if number == failed.number => "This revision stays in place.".to_owned(),
-        _ if !is_rollback => format!("Revision {number} has replaced it."),
-        RevisionStatus::Deploying => return None,
-        RevisionStatus::Deployed => {
-            let skipped = history.revisions.iter().find(|revision| {
-                revision.number + 1 == failed.number
-                    && revision.status == RevisionStatus::Interrupted
-            });
-            let also = skipped.map(|revision| {
-                format!(
-                    " That also undoes revision {}, which had not yet proved itself.",
-                    revision.number
-                )
-            });
-            let also = also.unwrap_or_default();
-            format!("The deploy was rolled back to revision {number}.{also}")
+    thread_local! {
+        static NOW: Cell<Instant> = Cell::new(Instant::now());
+    }
+
+    fn follower(goal: Goal) -> Follower {
+        Follower::new("shop", Receipt::default(), goal, || NOW.get())
+    }
+
+    fn pass(seconds: u64) {
+        NOW.set(NOW.get() + Duration::from_secs(seconds));
+    }
+
+    fn waiting(text: &str) -> OperationStatus {
+        OperationStatus {
+            waits: vec![Waiting {
+                subject: "web".to_owned(),
+                text: text.to_owned(),
+                is_routine: false,
+            }],
+            ..OperationStatus::default()
         }
-        _ => format!(
-            "The rollback to revision {number} did not succeed: {}",
-            current.message
-        ),
-    })
+    }
+
+    fn has_failed(events: &[DeployEvent]) -> bool {
+        matches!(events.last(), Some(DeployEvent::Failed(_)))
+    }
+
+    #[test]
+    fn an_outage_counts_from_the_last_answer() {
+        let mut follower = follower(Goal::Started);
+        for _ in 0..3 {
+            pass(600);
+            follower.on_status(waiting("the step is running"));
+            pass(100);
+            assert!(!has_failed(&follower.on_error("no leader", true)));
+        }
+        pass(30);
+        assert!(has_failed(&follower.on_error("no leader", true)));
+    }
+
+    #[test]
+    fn the_patience_ends_only_while_nothing_changes() {
+        let mut follower = follower(Goal::Started);
+        let mut after = |seconds, text| {
+            pass(seconds);
+            has_failed(&follower.on_status(OperationStatus {
+                patience: Some(Patience {
+                    milliseconds: 10_000,
+                    failure: "it is stuck".to_owned(),
+                }),
+                ..waiting(text)
+            }))
+        };
+        assert!(!after(0, "one") && !after(20, "two") && !after(9, "two"));
+        assert!(after(1, "two"));
+    }
+
+    #[test]
+    fn a_wait_for_the_probation_first_reports_the_deploy() {
+        let done = || OperationStatus {
+            is_done: true,
+            ..OperationStatus::default()
+        };
+        let mut follower = follower(Goal::Proven);
+        assert_eq!(follower.query().goal, Goal::Working);
+        let events = follower.on_status(done());
+        assert!(matches!(events[..], [DeployEvent::Deployed(_)]));
+        assert_eq!(follower.query().goal, Goal::Proven);
+        assert!(follower.pause().is_some());
+        assert!(follower.on_status(done()).is_empty());
+        assert_eq!(follower.pause(), None);
+    }
 }

@@ -6,6 +6,7 @@ use base64::engine::general_purpose::STANDARD;
 use skep_compose::{NewFile, Specs};
 use skep_control::stack;
 use skep_model::labels::{self, Scope};
+use skep_model::stack::DeployOptions;
 use skep_model::{FileKind, ServiceSpec, is_prefetched};
 use skep_types::secret;
 use skep_types::stack::{DEPLOY_BYTES_MAX, Deploy};
@@ -56,6 +57,11 @@ pub fn request(specs: &Specs) -> Deploy {
         secrets: files(FileKind::Secret).map(file_body).collect(),
         configs: files(FileKind::Config).map(file_body).collect(),
         services: specs.services.clone(),
+        options: DeployOptions {
+            external_volumes: specs.external_volumes.clone(),
+            without_restart: specs.without_restart.clone(),
+            ..DeployOptions::default()
+        },
         ..Deploy::default()
     }
 }
@@ -65,7 +71,8 @@ pub fn check_size(stack: &str, request: &Deploy) -> Result<(), String> {
     let json = serde_json::to_vec(request).map_err(|error| error.to_string())?;
     if json.len() + PIN_BYTES * request.services.len() > DEPLOY_BYTES_MAX {
         Err(format!(
-            "with its secrets and configs, stack {stack} exceeds the {DEPLOY_BYTES_MAX} bytes of one request"
+            "with its secrets and configs, stack {stack} exceeds {} MiB: keep large files in an image",
+            DEPLOY_BYTES_MAX >> 20
         ))
     } else {
         Ok(())
@@ -87,20 +94,6 @@ pub fn external_networks(specs: &Specs) -> impl Iterator<Item = &String> {
     let is_predefined = |name: &str| ["host", "bridge", "none", "default"].contains(&name);
     let names = specs.external_networks.iter();
     names.filter(move |name| !is_predefined(name))
-}
-
-/// Checks such a network. `scope` is `None` if it was not found.
-pub fn check_external_network(name: &str, scope: Option<&str>) -> Result<(), String> {
-    let create = format!("\"skep network create -d overlay --attachable {name}\"");
-    match scope {
-        Some("swarm") => Ok(()),
-        Some(scope) => Err(format!(
-            "network {name:?} is declared as external, but it is not in the right scope: {scope:?} instead of \"swarm\": remove it, and run {create}"
-        )),
-        None => Err(format!(
-            "network {name:?} is declared as external, but could not be found. You need to create a swarm-scoped network before the stack is deployed: run {create}"
-        )),
-    }
 }
 
 /// An image that nodes must have before the stack is deployed.

@@ -66,6 +66,7 @@ impl Registries {
                 descriptor: target,
                 platforms,
                 is_cached: false,
+                exposes_port: None,
             })
         });
         result.map_err(|failure| to_docker_error(&name, failure))

@@ -61,6 +61,9 @@ pub struct ProjectDeploy {
     /// The value of `X-Registry-Auth` for each service whose registry the leader is to ask.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub registry_auth: BTreeMap<String, String>,
+    /// The external volumes that need not exist yet.
+    pub expected_volumes: BTreeSet<String>,
+    pub up: Option<skep_model::project::UpOrder>,
 }
 
 /// What a tag means in a swarm: the image that was last loaded, pulled or built under it.
@@ -144,7 +147,7 @@ pub enum DeployEvent {
     Warning(String),
     /// A task that is to blame for a service's status.
     TaskFailed(TaskId),
-    /// The revision is deployed, and these services run it.
+    /// The revision is deployed. A stack names the services that run it, and a project none.
     Deployed(Vec<String>),
     /// The last event of a deploy that did not succeed.
     Failed(Failure),
@@ -162,9 +165,6 @@ pub struct Failure {
 pub enum Cause {
     /// The secrets need a passphrase that the request lacks. Nothing was changed.
     Passphrase,
-    /// The stack is too large for one request to the leader. Nothing was changed.
-    #[serde(rename = "unsupported")]
-    Oversize,
     /// A node or a link failed, so the same request may succeed later.
     Unavailable,
     /// The revision was accepted, and did not come to run.

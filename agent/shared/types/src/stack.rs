@@ -8,8 +8,11 @@ use skep_model::updates::ImageStatus;
 use skep_model::{NetworkSpec, ServiceSpec};
 use std::collections::BTreeMap;
 
-/// Maximum size of a [`Deploy`] in JSON, as for every other body.
-pub const DEPLOY_BYTES_MAX: usize = 4 << 20;
+/// Maximum size of a [`Deploy`] or an [`Operate`] in JSON. Its log entry must fit in one proposal.
+pub const DEPLOY_BYTES_MAX: usize = 32 << 20;
+/// The refusal of a change, if the board that a client reaches or its leader lacks the routes for that.
+pub const NEEDS_UPGRADE: &str =
+    "this command needs a newer skep on the fleet's boards: run \"skep swarm upgrade\"";
 /// Takes [`SealedSecrets`], and succeeds if the swarm's passphrase decrypts them.
 pub const CHECK_SECRETS_PATH: &str = "/skep/v1/bundles/secrets/check";
 /// Tells any worker whether the config `name`, which records a deployed bundle, exists.
@@ -30,6 +33,16 @@ pub struct Deploy {
     /// The value of `X-Registry-Auth`, by service name.
     pub registry_auth: BTreeMap<String, String>,
     pub options: DeployOptions,
+}
+
+/// The body of `POST /skep/v1/stacks/{name}/VERB`, for a verb that deploys no files.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Operate {
+    pub order: skep_model::project::Order,
+    /// The present content of those that the starting containers mount.
+    pub secrets: Vec<secret::Spec>,
+    pub configs: Vec<secret::Spec>,
 }
 
 /// A bundle's secrets, for the leader to decrypt.
@@ -61,8 +74,6 @@ pub struct Stack {
     pub has_data: bool,
     /// The data can return to its state before the latest release that has failed.
     pub has_restore_points: bool,
-    /// A sentence about each volume that has got no restore point before the current revision.
-    pub missed_points: Vec<String>,
     /// The images that the fleet watches for newer ones. Only with `updates=1`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub updates: Option<Vec<ImageStatus>>,

@@ -1,4 +1,4 @@
-//! A project's timeline: its releases, restore points, backups, failovers and kept files.
+//! A project's timeline: its releases, other changes, restore points, backups, failovers and kept files.
 
 use serde::{Deserialize, Serialize};
 use skep_model::WallTime;
@@ -41,6 +41,8 @@ pub struct Entry {
 #[serde(rename_all = "lowercase")]
 pub enum EntryKind {
     Release,
+    /// An operation that has made no release, such as a stop or a rollback.
+    Change,
     Point,
     Backup,
     Failover,
@@ -55,6 +57,7 @@ impl EntryKind {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Release => "release",
+            Self::Change => "change",
             Self::Point => "point",
             Self::Backup => "backup",
             Self::Failover => "failover",

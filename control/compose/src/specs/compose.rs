@@ -44,7 +44,8 @@ impl SpecBuilder<'_> {
         self.check_drivers(service)?;
         let task = &mut spec.task_template;
         if task.restart_policy.is_none() {
-            // Compose's default is "no" too, but a board without an operator must survive a power cut.
+            // Compose's default is "no" too, but a server on a board without an operator must return
+            // after a power cut. The leader takes this policy from what is no server.
             let runs_once = service.restart == "no" || self.is_awaited_to_complete(name);
             let condition = Some(if runs_once {
                 RestartCondition::None
@@ -80,11 +81,53 @@ impl SpecBuilder<'_> {
         Ok(())
     }
 
-    fn is_awaited_to_complete(&self, name: &str) -> bool {
+    /// Returns the conditions with which other services wait for this one.
+    fn awaited_conditions(&self, name: &str) -> impl Iterator<Item = Condition> {
         let services = self.stack.services.values();
-        let mut all =
-            services.flat_map(|it| Dependency::all(&it.deploy.labels.0).unwrap_or_default());
-        all.any(|it| it.condition == Condition::Completed && it.service == swarm_name(name))
+        let all = services.flat_map(|it| Dependency::all(&it.deploy.labels.0).unwrap_or_default());
+        let name = swarm_name(name);
+        all.filter(move |it| it.service == name)
+            .map(|it| it.condition)
+    }
+
+    fn is_awaited_to_complete(&self, name: &str) -> bool {
+        self.awaited_conditions(name)
+            .any(|condition| condition == Condition::Completed)
+    }
+
+    /// Returns true if the file neither names the service's restart policy nor shows it to be a server.
+    pub(super) fn lacks_restart(&self, name: &str, service: &Service, spec: &ServiceSpec) -> bool {
+        if !service.restart.is_empty() || service.deploy.restart_policy.is_some() {
+            return false;
+        }
+        let container = &spec.task_template.container_spec;
+        let has_check = container
+            .healthcheck
+            .as_ref()
+            .is_some_and(|check| check.test.first().is_none_or(|kind| kind != "NONE"));
+        let is_on_lan = |key: &String| {
+            let network = self.stack.networks.get(key);
+            network.is_some_and(|network| network.driver == "macvlan")
+        };
+        let is_joined = self.stack.services.values().any(|other| {
+            let mut modes = [&other.network_mode, &other.pid.0, &other.ipc].into_iter();
+            modes.any(|mode| {
+                self.stack
+                    .service_of(mode)
+                    .is_ok_and(|(owner, _)| owner == name)
+            })
+        });
+        let is_server = !service.ports.0.is_empty()
+            || !service.expose.is_empty()
+            || has_check
+            || service.deploy.replicas.is_some()
+            || super::host_namespaces::uses_host_network(service)
+            || service.networks.0.keys().any(is_on_lan)
+            || is_joined;
+        // A global service or a job has a mode that says how it runs, and a step runs once anyway.
+        !is_server
+            && spec.mode.replicated.is_some()
+            && self.awaited_conditions(name).next().is_none()
     }
 
     fn join_namespaces(

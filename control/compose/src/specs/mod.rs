@@ -34,6 +34,11 @@ pub struct Specs {
     pub networks: Vec<NetworkSpec>,
     /// Names of the networks that must already exist.
     pub external_networks: Vec<String>,
+    /// Names of the volumes that must already exist. Swarm's reading has none: its nodes create them.
+    pub external_volumes: BTreeSet<String>,
+    /// The full names of a project's services whose files neither name a restart policy nor show them to
+    /// be servers. Their specs have a server's policy, which those in released bundles keep.
+    pub without_restart: BTreeSet<String>,
     /// The non-external secrets and configs.
     pub files: Vec<NewFile>,
     pub services: Vec<ServiceSpec>,
@@ -89,7 +94,20 @@ pub(super) fn build_specs(
             Ok(spec)
         });
         let spec = spec.map_err(|error| error.within(name).within("services"))?;
+        if stack.is_compose() && builder.lacks_restart(name, service, &spec) {
+            specs.without_restart.insert(spec.name.clone());
+        }
         specs.services.push(spec);
+    }
+    for (key, volume) in stack.volumes.iter().filter(|_| stack.is_compose()) {
+        if volume.external.is_external {
+            let name = if volume.name.is_empty() {
+                key
+            } else {
+                &volume.name
+            };
+            specs.external_volumes.insert(name.clone());
+        }
     }
     let used_networks = stack.services.values().flat_map(|service| {
         let names = service.networks.0.keys().map(String::as_str);

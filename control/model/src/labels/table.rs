@@ -87,6 +87,7 @@ pub const TABLE: &[Label] = &[
     label(Service, STOPPED_LABEL, "=2", "With 0 replicas, the service is stopped, and gets this many when it is started")
         .details("`skep compose stop` sets it"),
     label(Service, RESTORING_LABEL, "=true", ""),
+    label(Service, STOP_ORDER_LABEL, "={}", ""),
     label(Service, RESTART_WITH_LABEL, "=db", ""),
     label(Service, ONE_OFF_LABEL, "=web", ""),
     label(Service, HELD_LABEL, "=true", ""),
@@ -102,6 +103,8 @@ pub const TABLE: &[Label] = &[
         .details("A list with commas. See [backups](backup.md#what-a-backup-has)"),
     label(Service, STICKY_LABEL, "=true", "Keep each task on the node that has its volumes").requires(Value::Boolean)
         .details("A replacement waits for that node. `false` overrides the swarm's label"),
+    label(Service, DATA_OVERLAP_LABEL, "=true", "Let two containers use the service's data at once, so that order: start-first applies").requires(Value::Boolean)
+        .details("See [updates](compose.md#updates)"),
     label(Service, RESCHEDULE_LABEL, "=10m", "Wait this long for a lost node before replacing its tasks").requires(Value::Duration)
         .details("A reboot then moves nothing"),
     label(Service, START_TIMEOUT_LABEL, "=90s", "Fail a task that takes longer to become ready").requires(Value::Duration)

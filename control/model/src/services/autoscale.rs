@@ -83,7 +83,7 @@ impl ServiceSpec {
     pub fn autoscale(&self) -> Option<Autoscale> {
         // Specs in the cluster state have already been validated.
         let scale = Autoscale::of(&self.labels).ok().flatten();
-        scale.filter(|_| self.mode.replicated.is_some() && self.stopped_replicas().is_none())
+        scale.filter(|_| self.mode.replicated.is_some() && !self.is_stopped())
     }
 
     /// Clamps the replicas to the autoscale bounds. If `before` was also autoscaled, starts from

@@ -22,6 +22,8 @@ pub const RESTART_WITH_LABEL: &str = "skep.restart-with";
 pub const EMPTY_LABEL: &str = "skep.empty";
 /// The targets of the mounts that may get another source, and so leave their data behind.
 pub const LEAVE_DATA_LABEL: &str = "skep.leave-data";
+/// Two containers of the service may use its data at once, so that `order: start-first` applies to it.
+pub const DATA_OVERLAP_LABEL: &str = "skep.overlap";
 /// Begins a namespace's mode that names its *owner*: the service whose namespace is joined.
 pub const OWNER_PREFIX: &str = "service:";
 
@@ -82,6 +84,27 @@ pub fn exposed_port_names(list: &str) -> Result<Vec<String>, String> {
 
 pub fn is_compose(labels: &Labels) -> bool {
     label_bool(labels, COMPOSE_LABEL) == Some(true)
+}
+
+pub fn may_overlap(labels: &Labels) -> bool {
+    label_bool(labels, DATA_OVERLAP_LABEL) == Some(true)
+}
+
+/// Returns true for a project's task that only a command may repeat.
+pub fn runs_once(labels: &Labels, task: &TaskSpec) -> bool {
+    let condition = task
+        .restart_policy
+        .as_ref()
+        .and_then(|policy| policy.condition);
+    is_compose(labels) && condition == Some(RestartCondition::None)
+}
+
+/// Returns the full names of the services with which a service restarts.
+pub fn restarts_with(labels: &Labels) -> impl Iterator<Item = String> {
+    let project = labels.get(STACK_LABEL).map_or("", String::as_str);
+    let list = labels.get(RESTART_WITH_LABEL).into_iter();
+    list.flat_map(|list| list.split(','))
+        .map(move |key| format!("{project}_{}", key.replace('.', "-")))
 }
 
 /// Returns the full names of the services whose namespaces a service joins.

@@ -25,6 +25,18 @@ fn is_lasting(labels: &Labels) -> bool {
     is_compose(labels) && !is_one_off(labels) && !labels.contains_key(JOB_RUN_LABEL)
 }
 
+impl ContainerSpec {
+    /// Leaves only the names of its secrets and configs.
+    fn forget_file_versions(&mut self) {
+        for secret in &mut self.secrets {
+            secret.secret_id.clear();
+        }
+        for config in &mut self.configs {
+            config.config_id.clear();
+        }
+    }
+}
+
 impl TaskSpec {
     /// Has the tasks replaced. Unlike a forced update, that keeps lasting containers.
     pub fn restart(&mut self) {
@@ -49,8 +61,13 @@ impl Service {
         };
         let mut task = self.spec.task_template.clone();
         // A restart brings the edits of mounted files along.
-        task.container_spec.forget_project_content();
-        before.task_template.container_spec.forget_project_content();
+        for container in [
+            &mut task.container_spec,
+            &mut before.task_template.container_spec,
+        ] {
+            container.forget_project_content();
+            container.forget_file_versions();
+        }
         let count = std::mem::replace(&mut before.task_template.force_update, task.force_update);
         before.start();
         self.has_lasting_containers()
@@ -65,11 +82,16 @@ impl Service {
 impl Revision {
     /// Returns true if a task of this revision may take over the container of a task of `older`.
     pub fn keeps_containers_of(&self, older: &Self) -> bool {
+        // Only a start or a restart gives a container edited secrets. A deploy makes a new one.
+        let has_new_run = self.task.force_update != older.task.force_update;
         let definition = |revision: &Self| {
             let mut revision = revision.clone();
             revision.task.force_update %= RESTART_UNIT;
             // As with a bind mount, each start mounts the files that the project has by then.
             revision.task.container_spec.forget_project_content();
+            if has_new_run {
+                revision.task.container_spec.forget_file_versions();
+            }
             revision
         };
         is_lasting(&self.service_labels)

@@ -260,6 +260,13 @@ pub struct ContainerSpec {
     pub oom_score_adj: i64,
 }
 
+impl ContainerSpec {
+    /// Returns true if neither the command nor the entrypoint replaces the image's.
+    pub fn runs_image_command(&self) -> bool {
+        self.command.is_empty() && self.args.is_empty()
+    }
+}
+
 /// The template for a service's tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

@@ -13,6 +13,14 @@ pub enum StackRequest {
         stack: String,
         revision: Option<u64>,
     },
+    /// Starts, stops or removes some services.
+    Operate {
+        stack: String,
+        verb: project::Verb,
+        order: project::Order,
+        /// The edited secrets and configs that the containers which start are to get.
+        files: Vec<(FileKind, FileSpec)>,
+    },
     /// Stores the passphrase of the secrets in this swarm's bundles.
     KeepPassphrase(BundlePassphrase),
     /// Takes a step of a stack's automatic updates.
@@ -31,6 +39,8 @@ pub struct StackDeploy {
     pub services: Vec<ServiceSpec>,
     /// Registry credentials, by service name.
     pub logins: BTreeMap<String, RegistryLogin>,
+    /// Whether each image of [`DeployOptions::without_restart`] exposes a port, if the leader could look.
+    pub exposes_port: BTreeMap<String, bool>,
     pub options: DeployOptions,
 }
 
@@ -65,6 +75,14 @@ pub struct DeployOptions {
     /// The variables that the stack's files have read.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub variables: Vec<variables::VariableUse>,
+    /// The volumes that a project's files call external, and that must therefore exist.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub external_volumes: BTreeSet<String>,
+    /// The project's services whose files neither name a restart policy nor show them to be servers.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub without_restart: BTreeSet<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub up: Option<project::UpOrder>,
 }
 
 /// Begins the source of a stack's revision that `backup restore` has deployed.
@@ -94,7 +112,8 @@ pub struct LatestRelease {
 pub struct StackReport {
     /// The stack's revision from now on. `None` if it was not recorded.
     pub revision: Option<u64>,
-    /// One line for each object, in the words of Docker's client.
+    /// One line for each container of a project, or for each object of a stack in the words of
+    /// Docker's client.
     pub actions: Vec<String>,
     pub warnings: Vec<String>,
     /// Those of `warnings` that say that the release gets no restore point. The owner must read
@@ -104,6 +123,11 @@ pub struct StackReport {
     /// The plan of a deploy.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<ServiceChange>,
+    /// The stack is a Compose project.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_project: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub receipt: Option<project::Receipt>,
 }
 
 /// How one revision differs from another.
@@ -135,8 +159,11 @@ pub enum ServiceAction {
     Create,
     /// Its tasks are replaced.
     Recreate,
-    /// It was stopped.
+    /// It was stopped, or its containers had exited.
     Start,
+    /// Its containers stop, and start again.
+    Restart,
+    Stop,
     Remove,
     /// Its spec changes, and its tasks stay.
     #[serde(other)]
@@ -379,4 +406,12 @@ impl StackHistory {
         let target = self.last_good.or(self.previous());
         target.filter(|number| *number != self.rollout.revision)
     }
+}
+
+/// Returns the refusal of a deploy that lacks an external network.
+pub fn missing_network(name: &str) -> String {
+    format!(
+        "network {name:?} is declared as external, but could not be found among the fleet's overlay \
+         networks: run \"skep network create -d overlay --attachable {name}\""
+    )
 }

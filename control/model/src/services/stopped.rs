@@ -1,6 +1,8 @@
-//! A *stopped* service: one that has no replicas until it is started, and remembers how many it had.
+//! A service's desired state. A *stopped* one runs no task until it is started, and keeps its containers.
 //!
-//! Invariant: a stopped service has 0 replicas, so every version keeps it stopped.
+//! Invariant: only this file knows how a spec holds that state. A stopped service with replicas has 0
+//! of them and a label with their number, which the manual shows, and which 0.5.0 obeys. Any other has
+//! only the label.
 
 use crate::ServiceSpec;
 
@@ -18,16 +20,25 @@ impl ServiceSpec {
         replicas.filter(|_| self.mode.replicated.is_some() && self.mode.replicas() == 0)
     }
 
+    pub fn is_stopped(&self) -> bool {
+        match self.mode.replicated {
+            Some(_) => self.stopped_replicas().is_some(),
+            None => self.labels.contains_key(STOPPED_LABEL),
+        }
+    }
+
     /// Returns false for a service that its owner has stopped, whose ports others may then publish, as
     /// under Docker. A restore must be able to start its services again, so those keep theirs.
     pub fn holds_its_ports(&self) -> bool {
-        self.stopped_replicas().is_none() || self.is_stopped_for_restore()
+        !self.is_stopped() || self.is_stopped_for_restore()
     }
 
-    /// Stops a replicated service that has replicas.
+    /// Stops the service, unless it is scaled to 0.
     pub fn stop(&mut self) {
         let replicas = self.mode.replicas();
-        if self.mode.replicated.is_some() && replicas > 0 {
+        if self.mode.replicated.is_none() {
+            self.labels.insert(STOPPED_LABEL.to_owned(), 1.to_string());
+        } else if replicas > 0 {
             self.labels
                 .insert(STOPPED_LABEL.to_owned(), replicas.to_string());
             self.set_replicas(0);

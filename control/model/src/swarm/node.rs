@@ -175,6 +175,12 @@ impl Node {
         }
     }
 
+    /// Returns true if it runs the oldest version that a fleet may have.
+    pub fn runs_oldest_version(&self) -> bool {
+        skep_units::Version::parse(&self.description.engine.engine_version)
+            == Some(skep_units::Version::FLOOR)
+    }
+
     /// Returns true if the node's availability allows new tasks.
     pub fn takes_tasks(&self) -> bool {
         self.spec.availability == Availability::Active

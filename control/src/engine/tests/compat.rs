@@ -22,7 +22,13 @@ const KINDS_OF_0_5_0: usize = 36;
 /// Reads the records of one kind, and returns its name if the states have any.
 type Check = fn(&[State]) -> Option<&'static str>;
 /// The kinds that 0.5.0 does not have. `note` exists only in tests.
-const LATER_KINDS: &[&str] = &["kept-access", "kept-images", "note"];
+const LATER_KINDS: &[&str] = &[
+    "kept-access",
+    "kept-images",
+    "note",
+    "project",
+    "task-result",
+];
 
 /// Returns the state after the last entry of a stored Raft log.
 fn stored_state(fixture: &str, directory: &str) -> State {

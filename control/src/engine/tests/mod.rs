@@ -15,6 +15,7 @@ mod memory;
 mod multi_node;
 mod net;
 mod networks;
+mod operations;
 mod overload;
 mod projects;
 mod records;
@@ -281,6 +282,7 @@ impl TestNode {
                 Step::Prepare(_) => "prepare",
                 Step::Start { .. } => "start",
                 Step::Stop { .. } => "stop",
+                Step::Signal { .. } => "signal",
                 Step::Remove { .. } => "remove",
                 Step::RestartLocal { .. } => "restart",
                 Step::KeepFiles { .. } => "files",

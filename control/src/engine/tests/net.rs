@@ -460,7 +460,7 @@ impl SimNetwork {
                         observations.push(started(&task));
                         host.running.insert(task);
                     }
-                    Step::Stop { task, .. } => {
+                    Step::Stop { task, .. } | Step::Signal { task, .. } => {
                         host.running.remove(&task);
                         observations.push(exited(&task, 0));
                     }

@@ -12,7 +12,7 @@ use skep_model::stack::{ServiceAction, StackDeploy, StackHistory, StackRequest};
 type Row<'a> = (&'a str, &'a str, &'a str);
 
 /// Returns a project. Its service `migrate` has `restart: "no"`.
-fn project(rows: &[Row<'_>]) -> StackDeploy {
+pub(super) fn project(rows: &[Row<'_>]) -> StackDeploy {
     let mut deploy = guarded("");
     deploy.options.prune = true;
     deploy.options.keeps_steps = true;
@@ -33,7 +33,7 @@ fn project(rows: &[Row<'_>]) -> StackDeploy {
 }
 
 /// Returns the usual project with these images.
-fn shop([db, migrate, web, worker]: [&str; 4]) -> StackDeploy {
+pub(super) fn shop([db, migrate, web, worker]: [&str; 4]) -> StackDeploy {
     project(&[
         ("db", db, ""),
         ("migrate", migrate, "db"),
@@ -42,16 +42,16 @@ fn shop([db, migrate, web, worker]: [&str; 4]) -> StackDeploy {
     ])
 }
 
-const FIRST: [&str; 4] = ["db1", "step-of-1", "web1", "worker1"];
+pub(super) const FIRST: [&str; 4] = ["db1", "step-of-1", "web1", "worker1"];
 const BAD_WORKER: [&str; 4] = ["db2", "step-of-2", "web2", "crash-after-3"];
 
-struct Board {
-    node: TestNode,
-    containers: Containers,
+pub(super) struct Board {
+    pub(super) node: TestNode,
+    pub(super) containers: Containers,
 }
 
 impl Board {
-    fn running(first: StackDeploy) -> Self {
+    pub(super) fn running(first: StackDeploy) -> Self {
         let mut board = Self {
             node: TestNode::with_swarm(),
             containers: Containers::default(),
@@ -62,12 +62,12 @@ impl Board {
     }
 
     /// Returns the images that have started meanwhile.
-    fn run(&mut self, seconds: u64) -> Vec<String> {
+    pub(super) fn run(&mut self, seconds: u64) -> Vec<String> {
         self.containers.run(&mut self.node, seconds);
         std::mem::take(&mut self.containers.starts)
     }
 
-    fn deploy(&mut self, release: StackDeploy, seconds: u64) -> Vec<String> {
+    pub(super) fn deploy(&mut self, release: StackDeploy, seconds: u64) -> Vec<String> {
         self.node.deploy_stack(release);
         self.run(seconds)
     }
@@ -96,7 +96,7 @@ impl Board {
     }
 
     /// Returns the sentences of the stack's own conditions.
-    fn conditions(&self) -> Vec<String> {
+    pub(super) fn conditions(&self) -> Vec<String> {
         let mut monitor = Monitor::default();
         for later_ms in [0, 600_000] {
             let now = self.node.now.plus(later_ms);

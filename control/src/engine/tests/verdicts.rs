@@ -114,7 +114,7 @@ impl Containers {
                 }
                 node.observe(observation);
             }
-            Step::Stop { task, .. } => {
+            Step::Stop { task, .. } | Step::Signal { task, .. } => {
                 self.stops += 1;
                 self.crashes.remove(&task);
                 self.completions.remove(&task);

@@ -18,6 +18,9 @@ pub(crate) fn plan(pass: &mut PlanPass<'_>) {
         else {
             continue;
         };
+        if service.spec.is_stopped() {
+            continue;
+        }
         // Stored labels were validated on submission.
         let Ok(Some(schedule)) = CronSchedule::from_labels(&service.spec.labels) else {
             continue;

@@ -14,9 +14,7 @@ pub(crate) fn wait_reason(input: PlanInput<'_>, service: &Service) -> Option<Str
     let waits =
         service.spec.labels.contains_key(DEPENDS_LABEL) && !has_started(input.state, service);
     // Only the owner ends a stop, and has chosen to start this service without that one.
-    let is_stopped = |other: Option<&Service>| {
-        other.is_some_and(|other| other.spec.stopped_replicas().is_some())
-    };
+    let is_stopped = |other: Option<&Service>| other.is_some_and(|other| other.spec.is_stopped());
     // A service that the rollback brings back may carry the site's link.
     let is_waived = |other: Option<&Service>, condition| {
         condition == Condition::Completed
@@ -55,7 +53,7 @@ pub(super) fn new_spec_wait_reason(input: PlanInput<'_>, service: &Service) -> O
     let counts = |other: Option<&Service>, condition| {
         // A deploy starts the dependencies along with the update. One that is stopped or gone is not
         // about to start, and must not keep the owner from restarting the service.
-        let Some(other) = other.filter(|other| other.spec.stopped_replicas().is_none()) else {
+        let Some(other) = other.filter(|other| !other.spec.is_stopped()) else {
             return false;
         };
         // As under Docker, the owner can restart a container that ran on when its step failed.
@@ -107,7 +105,7 @@ fn has_failed(input: PlanInput<'_>, step: &Service) -> bool {
 }
 
 /// Returns true if this swarm is a site that rolls back because it has lost its channel.
-fn is_regaining_channel(state: &State) -> bool {
+pub(super) fn is_regaining_channel(state: &State) -> bool {
     let site = state.record::<Site>("");
     site.is_some_and(|site| site.progress.deployment.stage == Stage::Returning)
 }
@@ -162,10 +160,13 @@ fn first_unmet(
         let is_met = is_met(input, other, dependency.condition);
         (!is_met).then(|| format!("service {} to be {condition}", other.spec.name))
     });
+    if is_compose(&service.spec.labels) {
+        return unmet.map(|what| format!("waits for {what}"));
+    }
     unmet.map(|what| format!("waits for {what} ({DEPENDS_LABEL})"))
 }
 
-fn is_met(input: PlanInput<'_>, other: &Service, condition: Condition) -> bool {
+pub(super) fn is_met(input: PlanInput<'_>, other: &Service, condition: Condition) -> bool {
     let mut comparer = RevisionComparer::default();
     let is_compose = is_compose(&other.spec.labels);
     // The last release's set-up step says nothing of this one's.

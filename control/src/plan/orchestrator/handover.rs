@@ -233,7 +233,8 @@ fn start_when_clear(
     let input = pass.input;
     // What still runs on a node that is down is unknown until it returns.
     let may_meet_old = input.is_on_down_node(task) || task.node.is_none() && !slot.lost.is_empty();
-    let is_held = service.spec.labels.contains_key(HELD_LABEL);
+    let is_held =
+        service.spec.labels.contains_key(HELD_LABEL) || pass.step_order.holds(&service.id);
     if task.desired != TaskState::Ready || !slot.stopping.is_empty() || may_meet_old || is_held {
         return;
     }

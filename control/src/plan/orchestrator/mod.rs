@@ -13,6 +13,7 @@ mod release;
 mod reload;
 pub(super) mod shed;
 mod sick_nodes;
+pub(super) mod step_order;
 mod superseded;
 mod update;
 
@@ -74,7 +75,17 @@ pub(super) fn plan(pass: &mut PlanPass<'_>) {
         let Some(service) = state.service(id) else {
             continue;
         };
+        if service.spec.is_stopped() && service.spec.mode.replicated.is_none() {
+            for task in state.assignments_of(id).filter(|task| task.is_live()) {
+                pass.end(task, TaskState::Shutdown);
+            }
+            continue;
+        }
         let mut slots = collect_slots(pass, service);
+        // No event of the service itself says that a step, or its dependants, are ready.
+        if pass.step_order.holds(id) || !pass.step_order.due_tasks(id).is_empty() {
+            pass.blocked.insert(id.clone());
+        }
         sick_nodes::hand_back(pass, service, &mut slots);
         depends_on::wake_when_healthy(pass, service);
         if service.job.is_some() {
@@ -178,6 +189,9 @@ fn may_stay(
         // The task has finished for good, so the node's state does not matter.
         return true;
     }
+    if input.has_unknown_outcome(assignment) {
+        return true;
+    }
     if volumes::replicated(input.state, assignment)
         .iter()
         .any(|(_, volume)| volume.primary != *id || volume.is_stopping())
@@ -219,7 +233,10 @@ fn waits_for_node(input: PlanInput<'_>, service: &Service, node: &Node, task: &A
             && node.spec.availability != Availability::Drain
             && super::scheduler::sticky::is_home(input, task)
     };
-    mode.global.is_some() || is_at_home() || input.reschedule_at(task).is_some()
+    mode.global.is_some()
+        || is_at_home()
+        || input.has_unknown_outcome(task)
+        || input.reschedule_at(task).is_some()
 }
 
 fn plan_replicated(pass: &mut PlanPass<'_>, service: &Service, slots: &mut Slots<'_>) {
@@ -288,7 +305,7 @@ struct Surplus {
 /// Removes `surplus` slots, those that serve least first: see [`Surplus`].
 fn scale_down(pass: &mut PlanPass<'_>, service: &Service, slots: &mut Slots<'_>, surplus: usize) {
     let input = pass.input;
-    let is_stopped = service.spec.stopped_replicas().is_some();
+    let is_stopped = service.spec.is_stopped();
     let desired = if is_stopped || volumes::is_sticky(input.state, service) {
         // The assignment stays, so that the slot returns to its node, and its log can be read.
         TaskState::Shutdown
@@ -342,7 +359,11 @@ pub(super) fn plan_global(
         return;
     };
     let requirement = Requirement::from_revision(revision);
-    let wait_reason = depends_on::wait_reason(pass.input, service);
+    let wait_reason = depends_on::wait_reason(pass.input, service).or_else(|| {
+        // Its old tasks have made way for a step.
+        let is_new = number == service.revision && service.job.is_none();
+        is_new.then(|| depends_on::new_spec_wait_reason(pass.input, service))?
+    });
     for node in state.nodes() {
         let key = SlotKey::Node(node.id.clone());
         let slot = slots.get(&key);

@@ -17,7 +17,13 @@ pub(crate) fn plan(pass: &mut PlanPass<'_>) {
         let stored = state.service(service);
         let is_removed = stored.is_none();
         let is_sticky = stored.is_some_and(|it| volumes::is_sticky(state, it));
-        let is_stopped = stored.is_some_and(|stored| stored.spec.stopped_replicas().is_some());
+        // A global service whose next tasks wait for a step has none meanwhile.
+        let is_stopped = stored.is_some_and(|stored| {
+            stored.spec.is_stopped()
+                || stored.spec.mode.is_global()
+                    && stored.has_lasting_containers()
+                    && pass.pending.contains_key(service)
+        });
         // Already sorted by slot, except for global services.
         let mut slots: Vec<&Assignment> = state.assignments_of(service).collect();
         slots.sort_by(|one, other| slot_key(one).cmp(&slot_key(other)));

@@ -39,8 +39,11 @@ pub(super) fn candidate<'a>(
         .as_ref()
         .is_some_and(|status| status.state.is_active() || status.state.is_paused());
     let labels = &service.spec.labels;
-    let is_pinned =
-        is_fenced(labels) || is_sticky(labels) || volumes::has_local(&service.spec.task_template);
+    let task = &service.spec.task_template;
+    let is_pinned = is_fenced(labels)
+        || is_sticky(labels)
+        || volumes::has_local(task)
+        || runs_once(labels, task);
     if !is_enabled(input.state, service) || is_updating || is_pinned || slots.len() < 2 {
         return None;
     }

@@ -11,7 +11,9 @@ pub(super) fn revision_after(input: PlanInput<'_>, service: &Service, old: &Assi
     let is_unproven = service
         .update_state()
         .is_none_or(|it| it == UpdateState::Updating || it.is_paused());
+    // A task of the old revision would do its work a second time.
     let keeps = is_unproven
+        && !runs_once(&service.spec.labels, &service.spec.task_template)
         && !RevisionComparer::default().matches(state, service, old)
         && is_usable(state, old);
     if keeps {

@@ -63,6 +63,17 @@ pub(super) fn plan(pass: &mut PlanPass<'_>, service: &Service, slots: &Slots<'_>
             status,
         });
     }
+    let due = pass.step_order.due_tasks(&service.id);
+    if !due.is_empty() {
+        // All slots stop at once, so each gets its successor now, which the update then monitors.
+        for key in &dirty {
+            replace(pass, service, key, &slots[key], &policy);
+        }
+        for task in due {
+            pass.end(task, TaskState::Shutdown);
+        }
+        return Gate::Open;
+    }
     if wary_until.is_some() {
         return Gate::Wary;
     }
@@ -140,10 +151,10 @@ impl UpdatePolicy {
                 "rollback" => FailureAction::Rollback,
                 _ => FailureAction::Pause,
             },
-            // Never overlap tasks that are fenced or that share a volume or a fixed address.
+            // Two servers on one directory lose writes, unless their owner says that they do not.
             is_start_first: config.order == "start-first"
                 && !is_fenced(&service.spec.labels)
-                && !volumes::is_sticky(state, service)
+                && (!volumes::is_sticky(state, service) || may_overlap(&service.spec.labels))
                 && !networks.any(|network| network.driver_opts.contains_key(ADDRESS_OPTION)),
             // Excludes `on-failure`: most servers use it, and one that exits with 0 would not even
             // be restarted. In a Compose file, set-up steps have it too.

@@ -2,7 +2,6 @@
 
 use crate::plan::*;
 use skep_model::constraint::{Eligibility, Spread};
-use skep_units::Version;
 
 /// The node requirements of one revision's tasks.
 #[derive(Debug, Default)]
@@ -93,8 +92,7 @@ impl Requirement {
     }
 
     pub(super) fn is_understood_by(&self, node: &Node) -> bool {
-        let version = || Version::parse(&node.description.engine.engine_version);
-        !self.is_beyond_floor || version() != Some(Version::FLOOR)
+        !self.is_beyond_floor || !node.runs_oldest_version()
     }
 
     /// Like `may_stay_on`, and the node also has the task's platform and knows its settings.

@@ -85,6 +85,8 @@ pub(super) struct Run {
     hook_failure: String,
     is_stopping: bool,
     stop_state: StopState,
+    /// How the leader wants the task stopped.
+    stop_order: project::StopOrder,
     /// When to send the stop, once the task is no longer a backend.
     stop_at: Option<Millis>,
     /// No other task of its service can take its requests when it stops.
@@ -206,12 +208,16 @@ impl Run {
     pub(super) fn follow(&mut self, now: Millis, assigned: &NodeAssignment) -> bool {
         let desired = assigned.desired;
         self.is_last_backend = assigned.service_labels.contains_key(NO_DRAIN_LABEL);
+        let stop_order = project::StopOrder::of(&assigned.service_labels);
+        // Only a task with a process has to act on another order.
+        let has_new_order = stop_order != self.stop_order && self.observed.is_active();
+        self.stop_order = stop_order;
         let is_stopped = matches!(
             self.assigned.desired,
             TaskState::Shutdown | TaskState::Remove
         );
         if !is_stopped || desired > TaskState::Running {
-            return self.set_desired(desired);
+            return self.set_desired(desired) || has_new_order;
         }
         self.assigned.desired = desired;
         self.is_retired = false;
@@ -345,7 +351,12 @@ impl Run {
             if self.removing.insert(number) {
                 steps.push(Step::Remove { task });
             }
-        } else if !self.is_stopping && self.is_drained(at.now) && !self.turn.delays_stop(at.now) {
+        } else if let Some(signal) = self.signal_due() {
+            steps.push(self.signal(at.now, task, signal));
+        } else if !self.is_stopping
+            && self.is_drained(at.now)
+            && !self.turn.delays_stop(at.now, self.stop_order.timeout_ms())
+        {
             steps.push(self.stop(at.now, task));
         }
     }
@@ -553,6 +564,9 @@ impl Run {
             Some(_) => None,
             None => self.restart_reason.as_deref(),
         };
+        // Its work may be half done, so only a command may begin it again.
+        let is_final = runs_once(&self.assigned.service_labels, &self.assigned.task);
+        let excuse = excuse.filter(|excuse| !is_final || *excuse != ISOLATED_ERROR);
         if let Some(excuse) = excuse {
             // The task did not cause this. An isolated one restarts when the leader responds.
             let counted = self.restarts.clone();

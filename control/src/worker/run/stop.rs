@@ -5,6 +5,7 @@
 //! service is fenced.
 
 use super::*;
+use skep_model::project::StopSignal;
 
 /// Docker's default grace period between the stop signal and the kill.
 const GRACE_NANOS: i64 = 10 * SECOND;
@@ -24,19 +25,54 @@ const KILLED_EXIT_CODE: i64 = 137;
 pub(super) struct StopState {
     count: u32,
     deadline: Millis,
+    grace_ms: u64,
+    /// The signal that it has got by the leader's order.
+    signal: Option<StopSignal>,
 }
 
 impl Run {
-    /// Returns the `Stop` step for the latest attempt and sets its deadline.
-    pub(super) fn stop(&mut self, now: Millis, task: TaskId) -> Step {
+    /// Returns the time between the stop signal and the kill, in ms.
+    fn grace_ms(&self) -> u64 {
         let container = &self.assigned.task.container_spec;
-        let grace = container.stop_grace_period.unwrap_or(GRACE_NANOS);
-        let grace_ms = Millis(0).plus_nanos(grace).0;
-        let grace_ms = if self.is_isolated {
+        let own = Millis(0).plus_nanos(container.stop_grace_period.unwrap_or(GRACE_NANOS));
+        let grace_ms = match self.stop_order.signal {
+            Some(StopSignal::Kill) => 0,
+            _ => self.stop_order.timeout_ms().unwrap_or(own.0),
+        };
+        if self.is_isolated {
             grace_ms.min(self.fence_timing.grace_ms)
         } else {
             grace_ms
-        };
+        }
+    }
+
+    /// Returns the signal that the latest attempt has yet to get by the leader's order.
+    pub(super) fn signal_due(&self) -> Option<StopSignal> {
+        // A second stop without any time ends the wait of the first.
+        let is_impatient = self.is_stopping
+            && self.stop_state.grace_ms > 0
+            && self.stop_order.timeout_ms() == Some(0);
+        let signal = self.stop_order.signal;
+        let signal = signal.or(is_impatient.then_some(StopSignal::Kill));
+        let has_process = self.observed.latest().is_some_and(Attempt::has_process);
+        signal.filter(|_| has_process && signal != self.stop_state.signal)
+    }
+
+    /// Returns the step that sends a signal. A process that outlasts its grace period gets a `Stop`.
+    pub(super) fn signal(&mut self, now: Millis, task: TaskId, signal: StopSignal) -> Step {
+        self.is_stopping = true;
+        self.stop_state.signal = Some(signal);
+        self.stop_state.deadline = now.plus(match signal {
+            StopSignal::Term => self.grace_ms(),
+            StopSignal::Kill => STOP_MARGIN_MS,
+        });
+        Step::Signal { task, signal }
+    }
+
+    /// Returns the `Stop` step for the latest attempt and sets its deadline.
+    pub(super) fn stop(&mut self, now: Millis, task: TaskId) -> Step {
+        let grace_ms = self.grace_ms();
+        self.stop_state.grace_ms = grace_ms;
         self.is_stopping = true;
         self.stop_state.count += 1;
         let signal_at = now.plus(self.pre_stop_ms(grace_ms));

@@ -2,11 +2,12 @@
 
 use crate::{Client, Query, RequestResult, percent_encode};
 use skep_model::origin::ProjectOrigin;
+use skep_model::project::{OperationStatus, StatusQuery, Verb};
 use skep_model::project_files::ProjectFiles;
 use skep_model::stack::StackReport;
 use skep_model::updates::ImageStatus;
 use skep_types::bundle::{DirectoryIdentity, StackImage};
-use skep_types::stack::{Deploy, Stack};
+use skep_types::stack::{Deploy, Operate, Stack};
 use skep_types::timeline::Timeline;
 use std::path::Path;
 
@@ -39,6 +40,19 @@ impl Client {
 
     pub fn deploy_stack(&self, stack: &str, deploy: &Deploy) -> RequestResult<StackReport> {
         self.post_as(&stack_path(stack, "/deploy"), deploy)
+    }
+
+    /// Orders a verb that deploys no files.
+    pub fn operate(&self, stack: &str, verb: Verb, body: &Operate) -> RequestResult<StackReport> {
+        self.post_as(&stack_path(stack, &format!("/{}", verb.as_str())), body)
+    }
+
+    pub fn operation_status(
+        &self,
+        stack: &str,
+        query: &StatusQuery,
+    ) -> RequestResult<OperationStatus> {
+        self.post_as(&stack_path(stack, "/status"), query)
     }
 
     /// Returns a stack to `revision`, or else to the one before the current one.

@@ -17,12 +17,12 @@ use skep_deploy::names::{check_name, full_name};
 use skep_deploy::project::{self, Options, Target};
 use skep_deploy::rollout::Screen;
 use skep_deploy::sources::ComputerOptions;
-use skep_deploy::{origin, stack, swarm, urls};
+use skep_deploy::{origin, swarm, urls};
+use skep_model::project::{Goal, Order, Verb};
 use skep_project::{Project, Reading};
 use skep_types::bundle::BundleOrigin;
-use skep_types::node::Node;
 use skep_types::service::Service;
-use skep_types::task::Task;
+use skep_types::stack::Operate;
 use std::collections::BTreeSet;
 
 const PROJECT_FLAGS: &str = "\
@@ -126,9 +126,9 @@ fn check_operand(client: &Client, selection: &Selection<'_>, verb: &str) -> CliR
 
 fn up(inv: &Invocation) -> CliResult {
     let selection = Selection::from_flags(inv);
-    let _warnings = HeldWarnings::begin();
+    let warnings = HeldWarnings::begin();
     let (mut project, name) = load_project(&selection, selection.operand, false)?;
-    exit::warn(&format!("Stack {name} on {}", inv.client.host()));
+    exit::warn(&format!("Project {name} on {}", inv.client.host()));
     project.prepare(&name)?;
     let mut target = Target::survey(&inv.client, &name, false)?;
     target.check_origin(&project)?;
@@ -148,14 +148,14 @@ fn up(inv: &Invocation) -> CliResult {
     let deployed = project::run(project, &mut target, &options, &mut screen)?;
     // Ctrl-C ends this process as it ends any other. The leader goes on, and rolls back by itself.
     let interrupt = Interrupt::install(true)?;
-    if let Some(accepted) = deployed.accepted
-        && let Some(revision) = accepted.revision
-    {
-        screen.follow(&name, revision, accepted.services, &interrupt)?;
+    let report = deployed.accepted.map(|accepted| accepted.report);
+    let report = report.unwrap_or_default();
+    screen.follow(&name, &report, Goal::Working, Some(&interrupt))?;
+    for line in urls::lines(&inv.client, &name) {
+        screen.say(&line)?;
     }
-    screen.say(&format!("Stack {name} is up."))?;
-    let lines = urls::lines(&inv.client, &name);
-    lines.iter().try_for_each(|line| screen.say(line))
+    drop(warnings);
+    screen.say_result(&name, &report)
 }
 
 /// Asks a person before services are removed. A script has always had them removed.
@@ -181,28 +181,34 @@ fn down(inv: &Invocation) -> CliResult {
             (Some(project), name)
         }
     };
-    exit::warn(&format!("Stack {name} on {}", inv.client.host()));
+    exit::warn(&format!("Project {name} on {}", inv.client.host()));
     let nodes = swarm::nodes(&inv.client)?;
     if let Some(project) = project.filter(|_| !nodes.is_empty()) {
         origin::check(&inv.client, &project)?;
     }
     check_operand(&inv.client, &selection, "down")?;
-    let tasks = inv.client.tasks(&Filters::of_stack(&name))?;
-    stack::remove(&inv.client, std::slice::from_ref(&name), true)?;
-    warn_of_absent_nodes(&nodes, &tasks);
-    exit::print_line(&format!(
-        "Stack {name} is down. Its volumes stay on their nodes."
-    ))
-}
-
-/// Warns of the nodes that have some of the `tasks`, and have not received the order to stop them.
-fn warn_of_absent_nodes(nodes: &[Node], tasks: &[Task]) {
-    for node in nodes.iter().filter(|node| !node.is_ready()) {
-        if tasks.iter().any(|task| task.node_id == node.id.as_str()) {
-            exit::warn(&format!(
-                "WARNING: node {} is out of reach: if it is on, it runs its tasks until it returns",
-                node.description.hostname
-            ));
-        }
+    swarm::check_operable(&inv.client)?;
+    let services = inv.client.services(&Filters::of_stack(&name))?;
+    let order = Order {
+        services: services
+            .into_iter()
+            .map(|service| service.spec.name)
+            .collect(),
+        removes_all: true,
+        ..Order::default()
+    };
+    let request = Operate {
+        order,
+        ..Operate::default()
+    };
+    let report = inv.client.operate(&name, Verb::Down, &request)?;
+    if report.actions.is_empty() {
+        exit::warn(&format!("Nothing found in stack: {name}"));
     }
+    let mut screen = Screen::for_up(&inv.client);
+    screen.show_report(&report)?;
+    screen.follow(&name, &report, Goal::Started, None)?;
+    screen.say(&format!(
+        "Project {name} is down. Its volumes stay on their boards."
+    ))
 }

@@ -16,6 +16,7 @@ use skep_deploy::rollout::Screen;
 use skep_model::backup::SavedVolume;
 use skep_model::data_restore::RestorePlan;
 use skep_model::labels::SCHEDULE_LABEL;
+use skep_model::project::Goal;
 use skep_model::stack::StackReport;
 use skep_model::{FileKind, FileSpec, Labels, NetworkSpec, STACK_LABEL, ServiceSpec};
 use skep_registry::Login;
@@ -122,14 +123,14 @@ impl<'a> Applications<'a> {
             let Some(host) = stranded.get(&spec.name) else {
                 continue;
             };
-            let is_wanted = spec.stopped_replicas().is_none();
+            let is_wanted = !spec.is_stopped();
             spec.stop();
             let problem = format!(
                 "service {} stays stopped, because its constraints exclude {host}, which gets its data: join a \
                  board that meets them and restore again with --force, or change them and deploy",
                 spec.name
             );
-            if is_wanted && spec.stopped_replicas().is_some() {
+            if is_wanted && spec.is_stopped() {
                 exit::warn(&format!("WARNING: {problem}"));
                 self.held_back.push(HeldBack {
                     stack: stack_of(&spec.labels).to_owned(),
@@ -424,20 +425,20 @@ if !is_refusal(&error) { return format!("nothing was restored, because the check
             stack, services, ..
         } in &self.restored
         {
-            let Some(revision) = reports.get(stack).and_then(|report| report.revision) else {
+            let Some(report) = reports
+                .get(stack)
+                .filter(|report| report.revision.is_some())
+            else {
                 continue;
             };
-            let names = services.iter().map(|spec| spec.name.clone()).collect();
-            if let Err(error) = screen.follow(stack, revision, names, &interrupt) {
+            if let Err(error) = screen.follow(stack, report, Goal::Working, Some(&interrupt)) {
                 restored.failures.push(unfinished(error));
                 continue;
             }
             if held_back().all(|held| held.stack != *stack) {
                 restored.stacks.push(stack.clone());
             }
-            let stopped = services
-                .iter()
-                .filter(|spec| spec.stopped_replicas().is_some());
+            let stopped = services.iter().filter(|spec| spec.is_stopped());
             restored
                 .stopped
                 .extend(stopped.map(|spec| spec.name.clone()));

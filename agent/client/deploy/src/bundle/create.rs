@@ -86,7 +86,7 @@ pub fn create(client: &Client, options: &CreateOptions<'_>) -> CliResult {
     let mut contents = Contents::read(&project, &settings, options.has_secrets)?;
     // `sites release` checks such a stack, with each site's values.
     if !is_open(&contents.stack_file) {
-        check::offline(contents.specs)?;
+        check::offline(contents.specs.clone())?;
     }
     project.name_public_values(&contents.stack_file, "give passwords as secrets");
     // `sites release` needs this record to distinguish an unset variable from an empty one.
@@ -131,6 +131,7 @@ pub fn create(client: &Client, options: &CreateOptions<'_>) -> CliResult {
         key: key.as_ref(),
         comment: &format!("timestamp:{}\tfile:index.json", now()),
     };
+    skep_project::check_restart_policies(&contents.specs, &recipe)?;
     write_bundle(Path::new(output), &recipe)
 }
 

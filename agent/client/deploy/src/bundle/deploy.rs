@@ -1,19 +1,19 @@
 //! Sends a bundle to the route that deploys it, and shows what happens.
 
-use super::in_steps;
-use crate::look::if_supported;
 use crate::rollout::{Accepted, Screen, show_events};
 use crate::service::WaitOptions;
+use crate::swarm::check_operable;
 use skep_bundle::route::Upload;
 use skep_bundle::stack_file::StackFile;
 use skep_client::Client;
 use skep_console::exit::CliResult;
 use skep_images::bundle::{Bundle, PublicKey};
+use skep_model::project::StatusQuery;
 use skep_project::PassphraseSource;
 use skep_types::bundle::{Cause, DeployRequest, Step};
 use std::path::PathBuf;
 
-pub(super) const PROMPT: &str = "Passphrase of the secrets: ";
+const PROMPT: &str = "Passphrase of the secrets: ";
 
 #[derive(Default)]
 pub struct Options {
@@ -30,17 +30,15 @@ pub struct Options {
     pub is_quiet: bool,
 }
 
-/// Returns when the leader has accepted the bundle or, with `wait`, at its verdict. The result is `None`
-/// if the stack was too large for the route, and the client has deployed it in steps.
+/// Returns when the leader has accepted the bundle or, with `wait`, at its verdict.
 pub fn deploy(
     client: &Client,
     options: &Options,
     wait: Option<&WaitOptions<'_>>,
-) -> CliResult<Option<Accepted>> {
+) -> CliResult<Accepted> {
     let path = &options.path;
     let bundle = Bundle::open(path, &options.keys)?;
-    let file = StackFile::parse(bundle.stack()?)?;
-    let name = file.name(path, options.stack.as_ref())?;
+    StackFile::parse(bundle.stack()?)?.name(path, options.stack.as_ref())?;
     let mut request = DeployRequest {
         file_name: path
             .file_name()
@@ -58,6 +56,11 @@ pub fn deploy(
     if options.passphrase.file.is_some() && bundle.secrets()?.is_some() {
         given = options.passphrase.read_if_given(PROMPT)?;
     }
+    // A restricted worker passes the bundle on, and the leader checks its own version.
+    match client.operation_status("any", &StatusQuery::default()) {
+        Err(error) if error.is_not_found() => check_operable(client)?,
+        _ => {}
+    }
     let mut screen = Screen::new(client, request.is_quiet);
     let accepted = loop {
         request.passphrases = given.iter().flat_map(|given| given.forms()).collect();
@@ -71,11 +74,6 @@ pub fn deploy(
             Err(failure) => failure,
         };
         match failure.cause {
-            // A restricted worker may not take the steps, so the size is its obstacle.
-            Cause::Oversize if if_supported(client.inspect_stack(&name))?.is_some() => {
-                in_steps::deploy(client, &bundle, &file, given, options, wait)?;
-                return Ok(None);
-            }
             Cause::Passphrase if given.is_none() => {
                 given = Some(
                     options
@@ -87,15 +85,9 @@ pub fn deploy(
             _ => return Err(screen.explain(&failure)),
         }
     };
-    if let Some(wait) = wait
-        && let Some(revision) = accepted.revision
-    {
-        screen.follow(
-            &accepted.stack,
-            revision,
-            accepted.services.clone(),
-            wait.interrupt,
-        )?;
+    let Accepted { stack, report } = &accepted;
+    if let Some(wait) = wait {
+        screen.finish(stack, report, wait.interrupt)?;
     }
-    Ok(Some(accepted))
+    Ok(accepted)
 }

@@ -2,7 +2,6 @@
 
 mod create;
 mod deploy;
-mod in_steps;
 
 pub use create::{CreateOptions, create};
 pub use deploy::{Options, deploy};

@@ -6,10 +6,12 @@ use super::Compose;
 use super::converge::Started;
 use super::deployed::DeployedProject;
 use super::exits::{ContainerExit, ExitLog, ReportExit, have_exited};
-use super::wait::{Reasons, Settling};
+use super::wait::Reasons;
 use crate::names::full_name;
-use skep_client::Answer as _;
+use crate::rollout::{Screen, follower};
+use skep_bundle::follower::Follower;
 use skep_console::exit::{CliResult, Exit};
+use skep_model::project::Goal;
 use skep_project::Project;
 use std::collections::BTreeSet;
 
@@ -42,7 +44,9 @@ pub(super) struct AbortWatch<'a> {
     /// The full names of the services whose exits count.
     watched: BTreeSet<String>,
     exits: &'a mut ExitLog,
-    have_all_started: bool,
+    /// `None` once all containers have started.
+    start: Option<Follower>,
+    screen: Screen<'a>,
     reasons: Reasons<'a>,
 }
 
@@ -70,7 +74,12 @@ impl<'a> AbortWatch<'a> {
             options,
             watched,
             exits,
-            have_all_started: false,
+            start: started
+                .report
+                .receipt
+                .as_ref()
+                .map(|receipt| follower(&started.project, receipt, Goal::Started)),
+            screen: Screen::for_compose(compose.client, compose.is_quiet),
             reasons: Reasons::new(compose),
         }
     }
@@ -89,7 +98,7 @@ impl<'a> AbortWatch<'a> {
             return Ok(Some(Ending::Abort(exit)));
         }
         start?;
-        if self.have_all_started && have_exited(&deployed, &self.watched) {
+        if self.start.is_none() && have_exited(&deployed, &self.watched) {
             return Ok(Some(Ending::AllExited));
         }
         let exits = self.exits.take_new(self.started, &deployed, &self.watched);
@@ -98,23 +107,10 @@ impl<'a> AbortWatch<'a> {
     }
 
     fn check_start(&mut self) -> CliResult {
-        let started = self.started;
-        // The look that follows reports an outage.
-        if !self.have_all_started
-            && let Some(stack) = self
-                .compose
-                .client
-                .inspect_stack(&started.project)
-                .if_answered()
-        {
-            let settling = Settling {
-                project: &started.project,
-                services: &started.deployed.iter().collect::<Vec<_>>(),
-                stopping: &[],
-                options: started.wait,
-            };
-            self.have_all_started = settling.is_over(&stack, &mut self.reasons)?;
+        if let Some(follower) = &mut self.start {
+            self.screen.look(follower)?;
         }
+        self.start.take_if(|follower| follower.pause().is_none());
         Ok(())
     }
 

@@ -26,7 +26,7 @@ impl Compose<'_> {
             if target.service(&full_name(&project, key)).is_some() {
                 existing.push(key.clone());
             } else {
-                mark_as_stopped(key, service)?;
+                mark_as_stopped(service);
             }
         }
         // The leader would take the change of an existing service for a release that has worked.
@@ -39,6 +39,7 @@ impl Compose<'_> {
         }
         let deploy = project::Options {
             only_creates: true,
+            up: None,
             ..self.deploy_options(&files, &project, named, options)
         };
         let mut screen = Screen::for_compose(self.client, self.is_quiet);
@@ -50,21 +51,16 @@ impl Compose<'_> {
     }
 }
 
-fn mark_as_stopped(key: &str, service: &mut Service) -> CliResult {
+fn mark_as_stopped(service: &mut Service) {
     let deploy = &mut service.deploy;
-    if !matches!(deploy.mode.as_str(), "" | "replicated") {
-        return Err(format!(
-            "service {key} is global or a job, which starts when it is created, so nothing was \
-             changed: name the other services, or run \"skep compose up -d\""
-        )
-        .into());
-    }
-    let replicas = deploy.replicas.replace(0).unwrap_or(1);
+    let replicas = match deploy.mode.as_str() {
+        "" | "replicated" => deploy.replicas.replace(0).unwrap_or(1),
+        _ => 1,
+    };
     if replicas > 0 {
         deploy
             .labels
             .0
             .insert(STOPPED_LABEL.to_owned(), replicas.to_string());
     }
-    Ok(())
 }

@@ -1,24 +1,20 @@
 //! `down` and `rm`: remove a project's services.
 
 use super::Compose;
-use super::changes::Stopped;
-use super::container::{Container, ask_each, has_process, service_key};
+use super::container::{Container, ask_each, service_key};
 use super::converge::Orphans;
 use super::deployed::DeployedProject;
 use super::image_removal::{self, ImageKinds};
 use super::scope::Scope;
 use super::volumes::{self, VolumeKinds};
-use super::wait::{Reasons, StopTimeout};
+use super::wait::{Reasons, WaitOptions};
 use crate::adoption::name_adopted;
 use crate::names::full_name;
-use crate::stack::{ObjectKind, list_objects};
-use crate::swarm;
-use skep_client::Answer as _;
 use skep_client::RequestResult;
-use skep_client::filters::Filters;
 use skep_client::wait::Wait;
 use skep_console::exit::{self, CliResult};
-use skep_model::is_one_off;
+use skep_model::project::Verb;
+use skep_model::{Hooks, is_one_off};
 use skep_project::Project;
 use skep_types::service::Service;
 use skep_types::state::RunState;
@@ -26,8 +22,6 @@ use std::time::Duration;
 
 /// How long a node may take to remove the containers that have stopped, and so free what they use.
 const RELEASE_TIME: Duration = Duration::from_secs(30);
-/// How long a verb waits for stopped containers to leave the lists of their nodes.
-const DISAPPEARANCE_TIME: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub struct DownOptions {
@@ -49,11 +43,11 @@ pub struct RemoveOptions {
 
 impl Compose<'_> {
     /// Removes the `named` services, or all. The networks, secrets and configs go with the last one.
-    pub fn down(&self, named: &[String], options: &DownOptions) -> CliResult<Stopped> {
+    pub fn down(&self, named: &[String], options: &DownOptions) -> CliResult {
         let (mut scope, deployed) = self.open_to_change(named)?;
         // A node that is in no swarm has never had the project.
         if deployed.nodes.is_empty() {
-            return Ok(Stopped::default());
+            return Ok(());
         }
         let own = deployed.in_scope(&scope);
         let services = deployed.services_where(|service| {
@@ -70,11 +64,13 @@ impl Compose<'_> {
                 VolumeKinds::AnonymousAndNamed,
             )?;
         }
-        self.remove_services(&deployed, &services, options.stop_timeout_seconds)?;
+        let wait = WaitOptions {
+            stop_timeout_seconds: options.stop_timeout_seconds,
+            ..WaitOptions::default()
+        };
+        self.remove_services(&deployed, &services, wait, true)?;
         let left = deployed.services_where(|service| !services.contains(&service));
-        if left.is_empty() {
-            self.remove_other_objects(&scope.name)?;
-        } else if named.is_empty() {
+        if named.is_empty() {
             warn_of_left_services(&scope, &left);
         }
         if volumes.is_empty() {
@@ -85,7 +81,7 @@ impl Compose<'_> {
             let images = image_removal::find(&scope, &services, kinds);
             image_removal::remove(self, &deployed, &images, &services)?;
         }
-        self.confirm_stops(&deployed, &services)
+        Ok(())
     }
 
     /// Removes services that are stopped or have exited, if `confirm` accepts their full names.
@@ -94,7 +90,7 @@ impl Compose<'_> {
         named: &[String],
         options: &RemoveOptions,
         confirm: impl FnOnce(&[&str]) -> CliResult,
-    ) -> CliResult<Stopped> {
+    ) -> CliResult {
         let (mut scope, deployed) = self.open_to_change(named)?;
         let own = deployed.in_scope(&scope);
         let services = deployed.services_where(|service| {
@@ -104,7 +100,7 @@ impl Compose<'_> {
         });
         if services.is_empty() {
             self.say("No stopped containers");
-            return Ok(Stopped::default());
+            return Ok(());
         }
         let names: Vec<&str> = services
             .iter()
@@ -115,63 +111,36 @@ impl Compose<'_> {
         if options.removes_anonymous_volumes {
             volumes = volumes::find(self.client, &mut scope, &services, VolumeKinds::Anonymous)?;
         }
-        self.remove_services(&deployed, &services, None)?;
-        volumes::remove(self, &volumes, &services)?;
-        self.confirm_stops(&deployed, &services)
+        self.remove_services(&deployed, &services, WaitOptions::default(), false)?;
+        volumes::remove(self, &volumes, &services)
     }
 
-    /// Removes services, each before those that it needs, and waits until their containers have stopped.
+    /// Removes services, and waits until their containers are gone. With `removes_all`, the project's
+    /// other objects go with its last service.
     fn remove_services(
         &self,
         deployed: &DeployedProject,
         services: &[&Service],
-        stop_timeout_seconds: Option<i64>,
+        wait: WaitOptions,
+        removes_all: bool,
     ) -> CliResult {
-        self.stop_before_removal(deployed, services, stop_timeout_seconds)?;
-        for service in services.iter().rev() {
-            self.remove_object(ObjectKind::Service, &service.spec.name, || {
-                self.client.remove_service(&service.id)
-            })?;
+        let has_hook = |container: &Container| {
+            container.is_running()
+                && !Hooks::of(&container.service.spec.labels)
+                    .pre_stop
+                    .is_empty()
+        };
+        // A failed `pre_stop` then keeps its output, and the data that it may have been about to save.
+        if deployed.containers(services).iter().any(has_hook) {
+            self.operate_on(&deployed.name, Verb::Stop, services, wait)
+                .map_err(|mut error| {
+                    error.message += "\nNothing was removed: repeat the command to remove it.";
+                    error
+                })?;
         }
-        if self.is_dry_run {
-            return Ok(());
-        }
-        let containers = deployed.containers(services);
-        let mut stop_timeout = StopTimeout::start(stop_timeout_seconds, &containers);
-        let mut reasons = Reasons::new(self);
-        Wait::begin().until_done(|_| {
-            let count = self.count_running(&deployed.name, services)?;
-            if count == 0 {
-                return Ok(Some(()));
-            }
-            reasons.show(
-                &deployed.name,
-                &format!("waiting for {count} of its containers to stop"),
-            );
-            stop_timeout.enforce(self, &containers);
-            Ok(None)
-        })?;
-        self.await_removal(&containers);
-        Ok(())
-    }
-
-    /// Gives the nodes a moment to remove containers that have stopped, so that a script's next command
-    /// no longer finds them.
-    pub(super) fn await_removal(&self, containers: &[Container]) {
-        let mut left = containers.to_vec();
-        left.retain(|container| container.state != RunState::Dead && !container.id().is_empty());
-        // No look fails: a node that does not answer is not waited for.
-        let _ = Wait::begin().until_done(|wait| {
-            let mut are_listed = ask_each(&left, |container| {
-                let node = self.client.on_node(Some(&container.task.node_id));
-                node.inspect_container(container.id())
-                    .if_answered()
-                    .is_some()
-            })
-            .into_iter();
-            left.retain(|_| are_listed.next() == Some(true));
-            Ok((left.is_empty() || wait.elapsed() >= DISAPPEARANCE_TIME).then_some(()))
-        });
+        let mut request = self.request(services, wait);
+        request.order.removes_all = removes_all;
+        self.operate(&deployed.name, Verb::Down, &request, wait)
     }
 
     /// Removes the one-offs that have exited, or warns of them. Compose counts them as orphans.
@@ -199,7 +168,7 @@ impl Compose<'_> {
             .extract_if(.., |_| are_removed.next() == Some(true))
             .collect();
         if !removed.is_empty() {
-            self.remove_services(deployed, &removed, None)?;
+            self.remove_services(deployed, &removed, WaitOptions::default(), false)?;
         }
         if !exited.is_empty() && !files.environment.is_on("COMPOSE_IGNORE_ORPHANS") {
             let containers = deployed.containers(&exited);
@@ -213,23 +182,6 @@ impl Compose<'_> {
             ));
         }
         Ok(())
-    }
-
-    /// Counts the running tasks of `services` on the nodes that are up. No other node can report a stop.
-    fn count_running(&self, project: &str, services: &[&Service]) -> CliResult<usize> {
-        let mut tasks = self.client.tasks(&Filters::of_stack(project))?;
-        tasks.retain(|task| {
-            has_process(task) && services.iter().any(|service| service.id == task.service_id)
-        });
-        if !tasks.is_empty() {
-            let nodes = swarm::nodes(self.client)?;
-            tasks.retain(|task| {
-                nodes
-                    .iter()
-                    .any(|node| node.is_ready() && node.id.as_str() == task.node_id)
-            });
-        }
-        Ok(tasks.len())
     }
 
     /// Calls `remove` until no container uses the volume or image of that `name` any more.
@@ -248,39 +200,6 @@ impl Compose<'_> {
             _ => Ok(Some(())),
         })
     }
-
-    fn remove_other_objects(&self, project: &str) -> CliResult {
-        for kind in [ObjectKind::Secret, ObjectKind::Config, ObjectKind::Network] {
-            for object in list_objects(self.client, project, kind)? {
-                // As in Compose, what another project still uses stays.
-                if let Err(error) =
-                    self.remove_object(kind, &object.name, || object.remove(self.client))
-                {
-                    exit::warn(&format!("WARNING: {}", error.message));
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn remove_object(
-        &self,
-        kind: ObjectKind,
-        name: &str,
-        remove: impl FnOnce() -> RequestResult<()>,
-    ) -> CliResult {
-        let noun = kind.noun();
-        self.say(&format!("Removing {noun} {name}"));
-        if self.is_dry_run {
-            return Ok(());
-        }
-        match remove() {
-            Err(error) if !error.is_not_found() => {
-                Err(format!("failed to remove {noun} {name}: {error}").into())
-            }
-            _ => Ok(()),
-        }
-    }
 }
 
 fn runs(deployed: &DeployedProject, service: &Service) -> bool {
@@ -288,8 +207,7 @@ fn runs(deployed: &DeployedProject, service: &Service) -> bool {
     let is_idle = |state| {
         state == RunState::Exited || is_one_off(&service.spec.labels) && state == RunState::Created
     };
-    service.spec.stopped_replicas().is_none()
-        && containers.any(|container| !is_idle(container.state))
+    !service.spec.is_stopped() && containers.any(|container| !is_idle(container.state))
 }
 
 /// Returns true if a service is a one-off of one that the verb is about.

@@ -1,4 +1,4 @@
-//! Brings the edits of mounted files to the containers that `start` and `restart` start.
+//! Brings the edits of mounted files, secrets and configs to the containers that `start` and `restart` start.
 //!
 //! Invariants: nothing else of a service changes, whatever its Compose file says by now. A container
 //! that keeps an older copy is named.
@@ -8,12 +8,16 @@ use super::container::service_key;
 use super::copies::{Edit, copies, find_edits, overlap};
 use super::deployed::DeployedProject;
 use super::scope::Scope;
-use crate::look::go_on_without;
 use crate::project;
+use skep_bundle::specs::file_body;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::text::printable;
-use skep_model::{ServiceSpec, is_one_off};
+use skep_model::project::MountEdit;
+use skep_model::{FileKind, ServiceSpec, is_one_off};
 use skep_types::service::Service;
+use skep_types::stack::Operate;
+use std::collections::BTreeSet;
+use std::path::Path;
 
 /// The edits whose files the swarm has got.
 #[derive(Default)]
@@ -36,21 +40,16 @@ impl Compose<'_> {
             return Ok(SentEdits::default());
         }
         let all = deployed.services_where(|service| !is_one_off(&service.spec.labels));
-        let (edits, packed) = match find_edits(scope, &all) {
-            Ok(found) => found,
-            Err(error) => {
-                go_on_without("no edit of the mounted files is sent", &error.message);
-                return Ok(SentEdits::default());
-            }
-        };
+        let (edits, packed) = find_edits(scope, &all).map_err(|error| {
+            format!(
+                "failed to read the mounted files, so no service was changed: {}\n\
+                 With -p {}, the command reads no files.",
+                error.message, scope.name
+            )
+        })?;
         let (edits, left): (Vec<_>, Vec<_>) = edits
             .into_iter()
             .partition(|edit| starting.contains(&edit.service) && fits_its_mount(edit));
-        for edit in &edits {
-            let path = printable(edit.deployed.path);
-            let name = &edit.service.spec.name;
-            self.say(&format!("Sending ./{path} to service {name}"));
-        }
         let images: Vec<&String> = edits.iter().flat_map(|edit| &edit.image).collect();
         if !images.is_empty() && !self.is_dry_run {
             project::load_files(self.client, &scope.name, packed, &images).map_err(|error| {
@@ -71,11 +70,51 @@ impl Compose<'_> {
 }
 
 impl SentEdits<'_> {
-    pub(super) fn concern(&self, service: &Service) -> bool {
+    /// Adds the edits to a request, with the present secrets and configs of the `starting` services.
+    /// Compose mounts those files, so its containers get an edit when they start.
+    pub(super) fn add_to(
+        &self,
+        request: &mut Operate,
+        scope: &Scope,
+        starting: &[&Service],
+    ) -> CliResult {
+        let edits = self.edits.iter().map(|edit| MountEdit {
+            service: edit.service.spec.name.clone(),
+            target: edit.mount.target.clone(),
+            image: edit.image.clone(),
+        });
+        request.order.edits = edits.collect();
+        let mounted: BTreeSet<(FileKind, &str)> = starting
+            .iter()
+            .flat_map(|service| service.spec.task_template.container_spec.files())
+            .map(|file| (file.kind, file.name))
+            .collect();
+        let Some(files) = scope.files.as_ref().filter(|_| !mounted.is_empty()) else {
+            return Ok(());
+        };
+        let specs = files.loaded.specs(&scope.name);
+        for mut file in specs.map_err(|problem| problem.to_string())?.files {
+            // Reading a pipe could wait for ever.
+            let is_file = file
+                .path
+                .as_ref()
+                .is_some_and(|path| Path::new(path).is_file());
+            if is_file && mounted.contains(&(file.kind, file.spec.name.as_str())) {
+                file.spec.data = skep_project::read_content(&mut file)?;
+                match file.kind {
+                    FileKind::Secret => request.secrets.push(file_body(&file)),
+                    FileKind::Config => request.configs.push(file_body(&file)),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn concern(&self, service: &Service) -> bool {
         self.edits.iter().any(|edit| edit.service.id == service.id)
     }
 
-    pub(super) fn apply(&self, spec: &mut ServiceSpec) {
+    fn apply(&self, spec: &mut ServiceSpec) {
         let own = self.edits.iter();
         for edit in own.filter(|edit| edit.service.spec.name == spec.name) {
             let mounts = spec.task_template.container_spec.mounts.iter_mut();
@@ -99,15 +138,10 @@ impl SentEdits<'_> {
         if self.edits.is_empty() || compose.is_dry_run {
             return Ok(());
         }
-        let stack = compose.client.inspect_stack(project)?;
         let now = DeployedProject::read(compose.client, project)?;
         let mut failures = Vec::new();
         for service in now.services_where(|service| self.concern(service)) {
             let name = &service.spec.name;
-            let progress = stack.services.get(name);
-            for warning in progress.iter().flat_map(|progress| &progress.warnings) {
-                exit::warn(&printable(&format!("WARNING: service {name}: {warning}")));
-            }
             let mut edited = service.spec.clone();
             self.apply(&mut edited);
             if edited != service.spec {

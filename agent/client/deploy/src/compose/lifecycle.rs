@@ -1,15 +1,17 @@
 //! `start`, `stop`, `restart` and `kill`: change whether a project's services run. Of their settings,
-//! only the content of mounted files changes with that.
+//! only the content of mounted files, secrets and configs changes with that.
 
 use super::Compose;
-use super::changes::{Stopped, restart_tasks, start_tasks_again};
-use super::container::Container;
+use super::container::{Container, ask_each};
 use super::leaderless::is_for_lack_of_leader;
-use super::wait::{Settling, WaitOptions};
+use super::wait::WaitOptions;
 use crate::names::with_dependencies;
-use skep_console::exit::{self, CliResult};
-use skep_model::is_one_off;
+use crate::project::check_before_start;
+use skep_console::exit::{self, CliResult, Exit};
+use skep_model::project::{StopSignal, Verb};
+use skep_model::{is_one_off, restarts_with};
 use skep_types::service::Service;
+use skep_types::state::RunState;
 
 pub struct KillOptions {
     /// A name or a number.
@@ -51,46 +53,38 @@ impl Compose<'_> {
         let wanted = with_dependencies(specs, &named);
         let services = deployed.services_named(&wanted);
         let mut stopped = services.clone();
-        stopped.retain(|service| {
-            service.spec.stopped_replicas().is_some() || deployed.has_exited(service)
-        });
-        let edits = self.send_edits(&scope, &deployed, &services, &stopped)?;
-        for service in &services {
-            let spec = &service.spec;
-            if spec.mode.replicated.is_some()
-                && spec.mode.replicas() == 0
-                && spec.stopped_replicas().is_none()
-            {
+        stopped.retain(|service| service.spec.is_stopped() || deployed.has_exited(service));
+        for Service { spec, .. } in &services {
+            if spec.mode.replicated.is_some() && spec.mode.replicas() == 0 && !spec.is_stopped() {
                 exit::warn(&format!(
                     "WARNING: service {} is scaled to 0, and has no container to start: run \"skep compose up -d\"",
                     spec.name
                 ));
             }
-            if edits.concern(service) {
-                self.update("Starting", service, |spec| {
-                    start_tasks_again(spec);
-                    edits.apply(spec);
-                })?;
-            } else {
-                self.start_service(&deployed, service)?;
-            }
         }
-
-        let settling = Settling {
-            project: &scope.name,
-            services: &services,
-            stopping: &[],
-            options,
-        };
-        edits.confirm(self, &scope.name, settling.wait(self))?;
-        self.warn_of_stale_secrets(&scope, &stopped);
-        self.check_none_is_paused(&scope.name, &wanted)?;
-        settling.wait_for_steps(self, None)
+        self.check_before_start(&services)?;
+        let mut request = self.request(&services, options);
+        let edits = self.send_edits(&scope, &deployed, &services, &stopped)?;
+        edits.add_to(&mut request, &scope, &stopped)?;
+        let started = self.operate(&scope.name, Verb::Start, &request, options);
+        edits.confirm(self, &scope.name, started)?;
+        self.check_none_is_paused(&scope.name, &wanted)
     }
 
-    pub fn stop(&self, named: &[String], options: WaitOptions) -> CliResult<Stopped> {
+    /// Docker may have taken a service's data over while the service was stopped.
+    fn check_before_start(&self, services: &[&Service]) -> CliResult {
+        let context = self.computer.docker_context.as_deref();
+        let mut stopped = services.iter().filter(|service| service.spec.is_stopped());
+        stopped.try_for_each(|service| check_before_start(self.client, context, &service.spec))
+    }
+
+    pub fn stop(&self, named: &[String], options: WaitOptions) -> CliResult {
         let (scope, deployed) = self.open_to_change(named)?;
-        self.stop_services(&deployed, &deployed.in_scope(&scope), options)
+        let services = deployed.in_scope(&scope);
+        if services.is_empty() {
+            return Ok(());
+        }
+        self.operate_on(&scope.name, Verb::Stop, &services, options)
     }
 
     /// Restarts the containers of services, with the settings that they have.
@@ -116,35 +110,37 @@ impl Compose<'_> {
             opened => opened?,
         };
         let mut services = deployed.in_scope(&scope);
-        if includes_dependants {
-            services = deployed.with_restarted_dependants(&services);
+        // Each service follows those that it needs, so one pass finds the chains too.
+        for service in deployed.services.iter().filter(|_| includes_dependants) {
+            let spec = &service.spec;
+            let follows = restarts_with(&spec.labels)
+                .any(|name| services.iter().any(|other| other.spec.name == name));
+            // What the owner has stopped stays stopped, unless it is named.
+            if follows
+                && !is_one_off(&spec.labels)
+                && !spec.is_stopped()
+                && !services.contains(&service)
+            {
+                services.push(service);
+            }
         }
         if services.is_empty() {
             exit::warn(&format!(
                 "Project {} has no such container to restart.",
                 scope.name
             ));
+            return Ok(());
         }
+        self.check_before_start(&services)?;
+        let mut request = self.request(&services, options);
         let edits = self.send_edits(&scope, &deployed, &services, &services)?;
-        for service in &services {
-            self.update("Restarting", service, |spec| {
-                restart_tasks(spec);
-                edits.apply(spec);
-            })?;
-        }
-        let settling = Settling {
-            project: &scope.name,
-            services: &services,
-            stopping: &deployed.containers(&services),
-            options,
-        };
-        edits.confirm(self, &scope.name, settling.wait(self))?;
-        self.warn_of_stale_secrets(&scope, &services);
-        self.check_pre_stop(&scope.name, settling.stopping)
+        edits.add_to(&mut request, &scope, &services)?;
+        let restarted = self.operate(&scope.name, Verb::Restart, &request, options);
+        edits.confirm(self, &scope.name, restarted)
     }
 
     /// Signals the containers of services. As under Docker, they stay stopped after SIGKILL or SIGTERM.
-    pub fn kill(&self, named: &[String], options: &KillOptions) -> CliResult<Stopped> {
+    pub fn kill(&self, named: &[String], options: &KillOptions) -> CliResult {
         let (scope, deployed) = self.open_to_change(named)?;
         let services = deployed.services_where(|service| {
             let name = &service.spec.name;
@@ -158,54 +154,34 @@ impl Compose<'_> {
         });
         if services.is_empty() {
             self.say("no container to kill");
-            return Ok(Stopped::default());
+            return Ok(());
         }
-        let signal = options.signal.to_uppercase();
-        let is_sigkill = matches!(signal.trim_start_matches("SIG"), "9" | "KILL");
-        let stops = is_sigkill || matches!(signal.trim_start_matches("SIG"), "15" | "TERM");
-        let containers = deployed.containers(&services);
-        // Without the stop, the node would start the next container at once.
-        if stops {
-            self.stop_before_signal(&services, &containers, is_sigkill)?;
-        }
-        if !self.is_dry_run {
-            self.signal(&containers, &signal)?;
-        }
-        if stops {
-            let settling = Settling {
-                project: &scope.name,
-                services: &services,
-                stopping: &[],
-                options: WaitOptions::default(),
-            };
-            settling.wait(self)?;
-        }
-        self.confirm_stops(&deployed, &services)
+        let name = options.signal.to_uppercase();
+        let signal = match name.trim_start_matches("SIG") {
+            "9" | "KILL" => StopSignal::Kill,
+            "15" | "TERM" => StopSignal::Term,
+            // It changes nothing of the project, so it goes straight to the containers.
+            _ => return self.signal(&deployed.containers(&services), &name),
+        };
+        let wait = WaitOptions::default();
+        let mut request = self.request(&services, wait);
+        request.order.stop.signal = Some(signal);
+        self.operate(&scope.name, Verb::Kill, &request, wait)
     }
 
-    fn stop_before_signal(
-        &self,
-        services: &[&Service],
-        containers: &[Container],
-        is_sigkill: bool,
-    ) -> CliResult {
-        // A key that may not send the signal must not stop the service instead.
-        if let Some(container) = containers.iter().find(|container| container.is_running()) {
-            self.client.container_processes(container.id(), "")?;
-        }
-        // The stop's own signal could otherwise end a container in good order before SIGKILL arrives.
-        let suspended = if is_sigkill && !self.is_dry_run {
-            containers
-        } else {
-            &[]
-        };
-        let stopped = self
-            .signal(suspended, "STOP")
-            .and_then(|()| self.order_stops(services));
-        if stopped.is_err() {
-            // The first failure is the one to report.
-            let _ = self.signal(suspended, "CONT");
-        }
-        stopped
+    fn signal(&self, containers: &[Container], signal: &str) -> CliResult {
+        let failures = ask_each(containers, |container| {
+            let name = &container.name;
+            if container.state == RunState::Dead {
+                return Some(format!("{name}: its board {} is down", container.hostname));
+            }
+            if !container.is_running() || self.is_dry_run {
+                return None;
+            }
+            let error = self.client.kill_container(container.id(), signal).err()?;
+            // It has just exited.
+            (!matches!(error.status, Some(404 | 409))).then(|| format!("{name}: {error}"))
+        });
+        Exit::from_failures(failures.into_iter().flatten().collect())
     }
 }

@@ -7,9 +7,8 @@
 //! |---|---|
 //! | which project and services a verb is about | `scope` |
 //! | what the project runs, and which task is the container of a slot | `deployed`, `container` |
-//! | how a service is started, stopped and signalled | `changes` |
-//! | when such a change is complete | `wait` |
-//! | whether a `pre_stop` has failed | `hooks` |
+//! | how the leader is asked for a change, and followed | `changes` |
+//! | what a wait for single containers shows | `wait` |
 //! | how the files are deployed | `converge` |
 //! | whether a container has exited, and with which code | `exits` |
 //! | where a node's copy of mounted files differs from a bind mount | `copies` |
@@ -32,8 +31,6 @@ mod edits;
 mod events;
 mod exits;
 mod fetch;
-mod forced;
-mod hooks;
 mod image_removal;
 mod images;
 mod last_release;
@@ -42,16 +39,12 @@ mod lifecycle;
 mod list;
 mod one_off;
 mod pause;
-mod repeats;
-mod restart_with;
 mod run;
 mod run_mounts;
 mod scale;
 mod scope;
 mod snapshot;
 mod stale_images;
-mod stale_secrets;
-mod steps;
 #[cfg(all(test, unix))]
 mod tests;
 mod up;
@@ -59,11 +52,11 @@ mod volumes;
 mod wait;
 mod watch;
 
+pub use crate::project::Recreate;
 pub use abort::AbortOptions;
-pub use changes::Stopped;
 pub use config::{Config, ConfigOptions};
 pub use container::{Container, container_name};
-pub use converge::{CreateOptions, Orphans, REMOVE_ORPHANS_VARIABLE, Recreate};
+pub use converge::{CreateOptions, Orphans, REMOVE_ORPHANS_VARIABLE};
 pub use down::{DownOptions, RemoveOptions};
 pub use events::{ContainerEvent, EventsOptions};
 pub use exits::{ContainerExit, ReportExit};

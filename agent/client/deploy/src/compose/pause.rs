@@ -34,6 +34,9 @@ impl Compose<'_> {
         project: &str,
         services: &BTreeSet<String>,
     ) -> CliResult {
+        if services.is_empty() {
+            return Ok(());
+        }
         let deployed = DeployedProject::read(self.client, project)?;
         let mut containers = deployed.containers(&deployed.services_named(services));
         containers.retain(Container::is_running);

@@ -11,7 +11,7 @@ use super::deployed::DeployedProject;
 use super::fetch::describe_writes;
 use super::one_off::{self, Overrides};
 use super::run_mounts;
-use super::wait::Reasons;
+use super::wait::{Reasons, WaitOptions};
 use crate::adoption::written_directories;
 use crate::names::full_name;
 use crate::project;
@@ -22,7 +22,8 @@ use skep_client::wait::Wait;
 use skep_console::exit::{self, CliResult, Exit};
 use skep_console::term::signals::Signals;
 use skep_console::text::printable;
-use skep_model::stack::{ServiceAction, ServicePhase};
+use skep_model::project::Verb;
+use skep_model::stack::ServicePhase;
 use skep_model::{
     DEPENDS_LABEL, HELD_LABEL, HookKind, START_FAILED_PREFIX, is_one_off, needed_services,
     set_aside_notices,
@@ -48,8 +49,6 @@ struct OneOff<'a> {
     full_name: String,
     /// The project's directory.
     dir: PathBuf,
-    /// The full names of the dependencies that the deploy has not changed, and so has not started.
-    unchanged: Vec<String>,
 }
 
 /// A one-off whose container exists, and whose command has not started.
@@ -135,7 +134,6 @@ impl Compose<'_> {
                 run_mounts::check_volumes_are_on(self.client, spec, container)?;
             }
         }
-        self.free_ports_of_one_offs(&deployed)?;
         self.deal_with_exited_one_offs(&files, &deployed, options.create.orphans)?;
         let deploy = project::Options {
             created_volumes,
@@ -143,20 +141,12 @@ impl Compose<'_> {
         };
         let mut screen = Screen::for_compose(self.client, self.is_quiet);
         let dir = files.dir.clone();
-        let outcome = project::run(files, &mut target, &deploy, &mut screen)?;
-        let unchanged = outcome
-            .accepted
-            .into_iter()
-            .flat_map(|accepted| accepted.changes)
-            .filter(|change| change.action == ServiceAction::Keep)
-            .map(|change| change.service)
-            .collect();
+        project::run(files, &mut target, &deploy, &mut screen)?;
         Ok(OneOff {
             compose: self,
             project,
             full_name,
             dir,
-            unchanged,
         })
     }
 }
@@ -180,11 +170,6 @@ impl OneOff<'_> {
         // From here on, Ctrl-C must not leave the one-off behind.
         let signals = Signals::block_all()?;
         let deployed = DeployedProject::read(self.compose.client, &self.project)?;
-        for name in &self.unchanged {
-            if let Some(service) = deployed.service(name) {
-                self.compose.start_service(&deployed, service)?;
-            }
-        }
         let service = self.compose.client.inspect_service(&self.full_name)?;
         warn_of_shared_files(&service, &deployed);
         let is_ready = |task: &Task| task.status.state == TaskState::Ready;
@@ -215,15 +200,20 @@ impl OneOff<'_> {
 
     fn remove(&self) {
         let name = &self.full_name;
-        // Without this look, the removal only goes without its wait.
-        let deployed =
-            DeployedProject::read(self.compose.client, &self.project).unwrap_or_default();
-        let containers = deployed.containers(deployed.service(name).as_slice());
-        match self.compose.client.remove_service(name) {
-            Err(error) if !error.is_not_found() => exit::warn(&format!(
-                "WARNING: failed to remove {name}: {error}: run \"skep compose rm\""
-            )),
-            _ => self.compose.await_removal(&containers),
+        let quiet = Compose {
+            project: self.compose.project.clone(),
+            computer: self.compose.computer.clone(),
+            is_quiet: true,
+            ..*self.compose
+        };
+        let wait = WaitOptions::default();
+        let mut request = quiet.request(&[], wait);
+        request.order.services.insert(name.clone());
+        if let Err(error) = quiet.operate(&self.project, Verb::Down, &request, wait) {
+            exit::warn(&format!(
+                "WARNING: failed to remove {name}: {}: run \"skep compose rm\"",
+                error.message
+            ));
         }
     }
 
@@ -244,7 +234,8 @@ impl OneOff<'_> {
                     "the command has not run",
                 ));
             }
-            let tasks = self.compose.client.tasks(&filters)?;
+            let tasks = self.compose.client.tasks(&filters).map_err(Exit::from);
+            let tasks = reasons.tolerate(&self.project, tasks)?.unwrap_or_default();
             let Some(task) = tasks.into_iter().max_by_key(|task| task.created_at) else {
                 return Ok(None);
             };

@@ -1,17 +1,12 @@
 //! `scale`: gives services other numbers of containers than their files do.
 
 use super::Compose;
-use super::container::Container;
 use super::converge::{ConvergeOptions, CreateOptions};
-use super::deployed::DeployedProject;
 use super::scope::no_such_service;
-use super::wait::{Settling, WaitOptions};
-use crate::names::full_name;
-use skep_console::exit::{self, CliResult};
-use skep_model::ServiceSpec;
+use super::wait::WaitOptions;
+use skep_console::exit::CliResult;
+use skep_model::project::Verb;
 use skep_project::Project;
-use skep_types::service::Service;
-use std::collections::{BTreeMap, BTreeSet};
 
 pub struct Scale {
     pub key: String,
@@ -36,77 +31,18 @@ impl Compose<'_> {
         self.converge(files, target, &options)
     }
 
-    /// Changes only the number of a service's containers.
-    pub(super) fn scale_service(&self, service: &Service, replicas: u64) -> CliResult {
-        self.update("Scaling", service, |spec| {
-            spec.start();
-            spec.set_replicas(replicas);
-        })
-    }
-
     fn scale_deployed(&self, named: &[String], scales: &[Scale]) -> CliResult {
         let (scope, deployed) = self.open_to_change(named)?;
-        let mut services = Vec::new();
+        let wait = WaitOptions::default();
+        let mut request = self.request(&[], wait);
         for Scale { key, replicas } in scales {
-            let service = deployed
-                .service_by_key(key)
-                .filter(|service| service.spec.mode.replicated.is_some())
-                .ok_or_else(|| format!("service {key} is not deployed with replicas"))?;
-            self.scale_service(service, *replicas)?;
-            services.push(service);
+            let service = deployed.service_by_key(key);
+            let name = &service.ok_or_else(|| no_such_service(key))?.spec.name;
+            request.order.services.insert(name.clone());
+            request.order.replicas.insert(name.clone(), *replicas);
         }
-        let settling = Settling {
-            project: &scope.name,
-            services: &services,
-            stopping: &[],
-            options: WaitOptions::default(),
-        };
-        settling.wait(self)
+        self.operate(&scope.name, Verb::Scale, &request, wait)
     }
-}
-
-/// Under Compose, the containers that `--no-recreate` adds have the files' definition.
-pub(super) fn warn_of_kept_definition(service: &Service, replicas: u64) {
-    if replicas > service.spec.mode.replicas() {
-        exit::warn(&format!(
-            "WARNING: the new containers of service {} get its deployed definition, and no change of \
-             your files: \"skep compose up -d\" replaces them one by one",
-            service.spec.name
-        ));
-    }
-}
-
-/// Returns the number of containers of each replicated service, by its full name.
-pub(super) fn stated_scales(files: &Project, project: &str) -> BTreeMap<String, u64> {
-    let services = files.loaded.stack.services.iter();
-    services
-        .filter(|(_, service)| matches!(service.deploy.mode.as_str(), "" | "replicated"))
-        .map(|(key, service)| {
-            (
-                full_name(project, key),
-                service.deploy.replicas.unwrap_or(1),
-            )
-        })
-        .collect()
-}
-
-/// Returns the containers of the `services` for which the `scales` have no place.
-pub(super) fn scaled_away(
-    deployed: &DeployedProject,
-    services: &BTreeSet<String>,
-    scales: &BTreeMap<String, u64>,
-) -> Vec<Container> {
-    let mut containers = deployed.containers(&deployed.services_named(services));
-    containers.retain(|container| {
-        let scale = scales.get(&container.service.spec.name);
-        scale.is_some_and(|replicas| container.number > *replicas)
-    });
-    containers
-}
-
-pub(super) fn has_other_scale(spec: &ServiceSpec, replicas: u64) -> bool {
-    spec.mode.replicated.is_some()
-        && spec.stopped_replicas().unwrap_or(spec.mode.replicas()) != replicas
 }
 
 pub(super) fn set_scales(project: &mut Project, scales: &[Scale]) -> CliResult {

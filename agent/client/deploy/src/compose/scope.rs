@@ -5,7 +5,7 @@ use super::deployed::DeployedProject;
 use super::leaderless;
 use crate::names::{check_name, full_name};
 use crate::project::Target;
-use crate::swarm::explain_docker;
+use crate::swarm::check_operable;
 use skep_client::Client;
 use skep_client::host::env_var;
 use skep_console::exit::{CliResult, Exit};
@@ -122,9 +122,7 @@ impl Compose<'_> {
         let deployed = DeployedProject::read(self.client, &scope.name)?;
         scope.check_named(&deployed)?;
         if !deployed.nodes.is_empty() {
-            // The leader reports when the project's services have started or stopped.
-            let stack = self.client.inspect_stack(&scope.name);
-            stack.map_err(|error| explain_docker(self.client, error))?;
+            check_operable(self.client)?;
             scope.check_origin(self.client)?;
         }
         Ok((scope, deployed))

@@ -2,21 +2,23 @@
 
 use super::Compose;
 use super::abort::{AbortOptions, AbortWatch, Ending, continue_updates_at_failure};
-use super::changes::Stopped;
-use super::converge::{ConvergeOptions, CreateOptions, Recreate, Started};
+use super::converge::{ConvergeOptions, CreateOptions, Started};
 use super::deployed::DeployedProject;
 use super::exits::{ExitLog, ReportExit, have_exited};
 use super::images::chosen_keys;
-use super::repeats::{self, Repeats};
 use super::scale::{Scale, set_scales};
 use super::scope::full_names;
-use super::steps::needed_steps;
 use super::wait::WaitOptions;
 use super::watch::{self, Exec, Watcher};
+use crate::names::full_name;
+use crate::project::Recreate;
+use crate::rollout::Screen;
 use crate::urls;
 use skep_client::wait::{Outcome, Wait};
-use skep_console::exit::{self, CliResult, Exit};
+use skep_console::exit::{CliResult, Exit};
 use skep_console::{HeldWarnings, time};
+use skep_model::project::Verb;
+use skep_model::{Condition, Dependency};
 use skep_types::service::Service;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -60,17 +62,17 @@ pub struct Attached<'a> {
     /// The full names of the services to stop. As in Compose, the dependencies of named ones run on.
     stopped_at_end: BTreeSet<String>,
     abort: Option<AbortOptions>,
-    repeats: Repeats,
+    /// The services as the deploy has left them.
+    deployed: Vec<Service>,
     watcher: Option<Watcher>,
 }
 
 pub enum AttachEnd {
     /// The awaited services have exited.
     Exited,
-    Interrupted(Stopped),
+    Interrupted,
     /// The options to abort have ended the verb with this exit code.
     Aborted {
-        stopped: Stopped,
         code: u8,
     },
 }
@@ -102,7 +104,6 @@ impl Compose<'_> {
         if abort.is_some() {
             continue_updates_at_failure(&mut files);
         }
-        let without_restart = repeats::without_restart(&files, &project);
         let watcher = if options.watches {
             Some(Watcher::new(&files, named, options.wait)?)
         } else {
@@ -122,14 +123,6 @@ impl Compose<'_> {
         if self.is_dry_run {
             return Ok(None);
         }
-        let mut repeats = Repeats::new(&started, &without_restart);
-        // An abort stops a failed service before its node repeats it.
-        if let Some(line) = repeats
-            .describe_created(&started)
-            .filter(|_| abort.is_none())
-        {
-            self.say(&line);
-        }
         if let Some(attach) = &options.attach {
             let followed = attach.followed(&project, named, &started);
             return Ok(Some(Attached {
@@ -147,23 +140,22 @@ impl Compose<'_> {
                 },
                 started,
                 abort,
-                repeats,
+                deployed: DeployedProject::read(self.client, &project)?.services,
                 watcher,
             }));
         }
-        self.finish_start(&started, &mut repeats)?;
+        self.finish_start(&started)?;
         drop(warnings);
         if options.wait.until_healthy {
             self.check_none_has_exited(&project, &started.services)?;
         }
+        Screen::for_compose(self.client, self.is_quiet).say_result(&project, &started.report)?;
         Ok(None)
     }
 
     /// Waits until the services run, and prints their URLs.
-    fn finish_start(&self, started: &Started, repeats: &mut Repeats) -> CliResult {
-        let waited = self.wait_until_running(started);
-        repeats.warn_of_failures(self, started);
-        waited?;
+    fn finish_start(&self, started: &Started) -> CliResult {
+        self.wait_until_running(started)?;
         if !self.is_quiet {
             for line in urls::lines(self.client, &started.project) {
                 self.say(&line);
@@ -172,9 +164,15 @@ impl Compose<'_> {
         Ok(())
     }
 
-    fn stop_started(&self, started: &Started, services: &BTreeSet<String>) -> CliResult<Stopped> {
-        let deployed = DeployedProject::read(self.client, &started.project)?;
-        self.stop_services(&deployed, &deployed.services_named(services), started.wait)
+    fn stop_started(&self, started: &Started, services: &BTreeSet<String>) -> CliResult {
+        let mut request = self.request(&[], started.wait);
+        request.order.services.clone_from(services);
+        self.operate(
+            &started.project,
+            Verb::Stop,
+            &request,
+            WaitOptions::default(),
+        )
     }
 
     /// Fails for a service that has exited although no other waits for it to complete, as Compose does.
@@ -183,7 +181,9 @@ impl Compose<'_> {
         let steps: BTreeSet<String> = deployed
             .services
             .iter()
-            .flat_map(|service| needed_steps(project, service))
+            .flat_map(|service| Dependency::all(&service.spec.labels).unwrap_or_default())
+            .filter(|dependency| dependency.condition == Condition::Completed)
+            .map(|dependency| full_name(project, &dependency.service))
             .collect();
         let exited = deployed.services.iter().filter(|service| {
             let name = &service.spec.name;
@@ -215,7 +215,7 @@ impl AttachOptions {
 
 impl Attached<'_> {
     pub fn followed_services(&self) -> Vec<Service> {
-        let mut services = self.started.deployed.clone();
+        let mut services = self.deployed.clone();
         services.retain(|service| self.followed.contains(&service.spec.name));
         services
     }
@@ -237,8 +237,7 @@ impl Attached<'_> {
         if let Some(abort) = self.abort.take() {
             return self.finish_at_abort(&abort, exec, report);
         }
-        self.compose
-            .finish_start(&self.started, &mut self.repeats)?;
+        self.compose.finish_start(&self.started)?;
         let every = |interval| Wait::every(interval).interruptible(&self.started.interrupt);
         let outcome = match self.watcher.take() {
             Some(mut watcher) => {
@@ -255,9 +254,6 @@ impl Attached<'_> {
                 else {
                     return Ok(None);
                 };
-                for warning in self.repeats.take_failures(&self.started, &deployed) {
-                    exit::warn(&warning);
-                }
                 // The node of a container that has exited at once gets one interval to restart it.
                 let is_due = wait.elapsed() >= ATTACHED_POLL_INTERVAL;
                 if have_exited(&deployed, &self.awaited) {
@@ -273,10 +269,9 @@ impl Attached<'_> {
             self.compose.check_not_rolled_back(project, &self.awaited)?;
             return Ok(AttachEnd::Exited);
         }
-        let stopped = self
-            .compose
+        self.compose
             .stop_started(&self.started, &self.stopped_at_end)?;
-        Ok(AttachEnd::Interrupted(stopped))
+        Ok(AttachEnd::Interrupted)
     }
 
     /// Does not wait for the start first, because a container may exit before the others run.
@@ -306,19 +301,17 @@ impl Attached<'_> {
                 .stop_started(&self.started, &self.stopped_at_end)
         };
         let Outcome::Done(ending) = outcome else {
-            return Ok(AttachEnd::Interrupted(stop()?));
+            stop()?;
+            return Ok(AttachEnd::Interrupted);
         };
-        let stopped = match &ending {
-            Ending::Abort(exit) => {
-                self.compose.say(&format!(
-                    "{} exited with code {}. Aborting on container exit",
-                    exit.container_name, exit.code
-                ));
-                stop()?
-            }
-            Ending::AllExited => Stopped::default(),
-        };
+        if let Ending::Abort(exit) = &ending {
+            self.compose.say(&format!(
+                "{} exited with code {}. Aborting on container exit",
+                exit.container_name, exit.code
+            ));
+            stop()?;
+        }
         let code = watch.exit_code(&ending)?;
-        Ok(AttachEnd::Aborted { stopped, code })
+        Ok(AttachEnd::Aborted { code })
     }
 }

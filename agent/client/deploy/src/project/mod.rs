@@ -13,6 +13,7 @@ mod kept_files;
 mod logins;
 mod obstacles;
 mod target;
+mod up;
 mod upload;
 
 pub use from_docker::check_before_start;
@@ -24,15 +25,15 @@ use crate::names::{full_name, with_dependencies};
 use crate::project_files;
 use crate::rollout::{Accepted, Screen};
 use crate::sources::{ComputerOptions, ThisComputer};
-use crate::swarm::all_volumes;
 use from_docker::Move;
 use obstacles::Obstacles;
 use skep_bundle::{passphrase, stack_file};
 use skep_client::Client;
 use skep_compose::{BundleSettings, IMAGE_LABEL, Service};
-use skep_console::exit::{self, CliResult, Exit};
+use skep_console::exit::{self, CliResult};
 use skep_images::Digest;
 use skep_images::bundle::ProjectImages;
+use skep_model::project::{StopOrder, UpOrder};
 use skep_model::{DEPENDS_LABEL, ONE_OFF_LABEL, ServiceSpec, needed_services};
 use skep_project::images::{self, ImagePolicy, Laptop};
 use skep_project::{Contents, Project};
@@ -53,8 +54,25 @@ pub struct Options {
     pub rolls_back: bool,
     /// The external volumes that need not exist yet.
     pub created_volumes: BTreeSet<String>,
+    /// With `None`, the services that the files do not change stay as they are, also if they have exited.
+    pub up: Option<Up>,
     pub images: ImagePolicy,
     pub computer: ComputerOptions,
+}
+
+/// What `up` does besides applying the files.
+#[derive(Clone, Copy, Default)]
+pub struct Up {
+    pub recreate: Recreate,
+    pub stop: StopOrder,
+}
+
+/// Which services get new containers although they have not changed.
+#[derive(Clone, Copy, Default)]
+pub struct Recreate {
+    /// The named services, or all if none is named.
+    pub named: bool,
+    pub dependencies: bool,
 }
 
 impl Options {
@@ -68,6 +86,7 @@ impl Options {
             removes_orphans: false,
             rolls_back: true,
             created_volumes: BTreeSet::new(),
+            up: Some(Up::default()),
             images: ImagePolicy::default(),
             computer: ComputerOptions::default(),
         }
@@ -122,8 +141,10 @@ pub(crate) fn run_from(
         .into_iter()
         .map(|key| full_name(&name, key));
     let orphans = &kept - &known.collect();
+    let up = up::order(&project, target, options, &selected, &services)?;
     if services.is_empty() {
-        let accepted = None;
+        let started = up.map(|up| up::start(target, up, options.images.is_dry_run, screen));
+        let accepted = started.transpose()?.filter(|_| !options.images.is_dry_run);
         return Ok(Deployed { accepted, selected });
     }
     let mut obstacles = Obstacles::default();
@@ -132,16 +153,13 @@ pub(crate) fn run_from(
         obstacles.add_failure(project.check_file_sources(key, service));
     }
     let from_docker = Move::find(&project, target, &services, options, &mut obstacles)?;
-    if options.origin == BundleOrigin::Compose {
-        let expected = &from_docker.volumes() | &options.created_volumes;
-        obstacles.add_failure(check_external_volumes(
-            &project, target, &services, &expected,
-        ));
-    }
     let mut order = Order {
         services,
         kept,
         orphans,
+        up,
+        // A dry run has not copied them from Docker.
+        expected_volumes: &from_docker.volumes() | &options.created_volumes,
         ..Order::default()
     };
     if options.images.is_dry_run {
@@ -178,7 +196,9 @@ pub(crate) fn run_from(
 /// What a deploy has decided before it reads the project's files and images.
 #[derive(Default)]
 struct Order {
-    /// These three are as in [`ProjectDeploy`].
+    /// These five are as in [`ProjectDeploy`].
+    up: Option<UpOrder>,
+    expected_volumes: BTreeSet<String>,
     services: BTreeSet<String>,
     kept: BTreeSet<String>,
     orphans: BTreeSet<String>,
@@ -199,6 +219,8 @@ fn send(
     screen: &mut Screen<'_>,
 ) -> CliResult<Option<Accepted>> {
     let Order {
+        up,
+        expected_volumes,
         services,
         kept,
         orphans,
@@ -254,6 +276,8 @@ fn send(
             orphans,
             pins: std::mem::take(&mut chosen.pins),
             registry_auth,
+            expected_volumes,
+            up,
         }),
         ..DeployRequest::default()
     };
@@ -413,49 +437,6 @@ fn kept_services(
         kept.extend(orphans);
     }
     &kept - services
-}
-
-/// Fails if one of the `services` newly mounts an external volume that no node has. Its node would
-/// create it, and the service would start without its data. The `expected` volumes need not exist
-/// yet, such as those that a dry run has not copied from Docker.
-fn check_external_volumes(
-    project: &Project,
-    target: &Target,
-    services: &BTreeSet<String>,
-    expected: &BTreeSet<String>,
-) -> CliResult {
-    let stack = &project.loaded.stack;
-    let own = sent_services(project, &target.stack, services).into_iter();
-    let mounts = own.flat_map(|(_, service)| &service.volumes.0);
-    let external = mounts
-        .filter(|mount| mount.kind == "volume")
-        .filter_map(|mount| {
-            let volume = stack
-                .volumes
-                .get(&mount.source)
-                .filter(|volume| volume.external.is_external)?;
-            Some(if volume.name.is_empty() {
-                &mount.source
-            } else {
-                &volume.name
-            })
-        });
-    let mut missing: BTreeSet<&String> =
-        external.filter(|name| !expected.contains(*name)).collect();
-    for service in &target.services {
-        for mount in &service.spec.task_template.container_spec.mounts {
-            missing.remove(&mount.source);
-        }
-    }
-    if !missing.is_empty() {
-        for volume in all_volumes(&target.client)? {
-            missing.remove(&volume.name);
-        }
-    }
-    let failures = missing.iter().map(|name| {
-        format!("external volume {name:?} not found on any board that is up: check its name, or run \"skep volume create\"")
-    });
-    Exit::from_failures(failures.collect())
 }
 
 /// Returns the project's files that travel, and rewrites their mounts.

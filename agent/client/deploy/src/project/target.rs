@@ -97,6 +97,7 @@ impl Target {
     /// no swarm first founds one, except for a dry run.
     pub fn survey(client: &Client, stack: &str, is_dry_run: bool) -> CliResult<Self> {
         let mut nodes = nodes(client)?;
+        crate::swarm::check_operable(client)?;
         if nodes.is_empty() && is_dry_run {
             exit::warn("This board is in no fleet, and would found its own.");
         } else if nodes.is_empty() {

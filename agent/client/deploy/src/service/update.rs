@@ -55,14 +55,8 @@ pub fn restart(client: &Client, name: &str) -> CliResult {
 pub fn stop(client: &Client, name: &str) -> CliResult {
     let mut update = Update::begin(client, name)?;
     let spec = &mut update.document.spec;
-    if spec.mode.replicated.is_none() {
-        return Err(Exit::failure(format!(
-            "service {} is global or a job, which cannot be stopped: remove it with `skep service rm`",
-            spec.name
-        )));
-    }
     // An update without a change would still replace the spec that a rollback returns to.
-    if spec.mode.replicas() == 0 {
+    if spec.is_stopped() || spec.mode.replicated.is_some() && spec.mode.replicas() == 0 {
         return Ok(());
     }
     spec.stop();
@@ -73,7 +67,7 @@ pub fn stop(client: &Client, name: &str) -> CliResult {
 pub fn start(client: &Client, name: &str) -> CliResult {
     let mut update = Update::begin(client, name)?;
     let spec = &mut update.document.spec;
-    if spec.stopped_replicas().is_some() {
+    if spec.is_stopped() {
         spec.start();
         update.submit(client, UpdateServiceOptions::default())
     } else if spec.mode.replicated.is_some() && spec.mode.replicas() == 0 {

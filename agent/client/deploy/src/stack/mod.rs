@@ -1,17 +1,14 @@
 //! Deploys stack files, and rolls back or removes a stack. It builds and sends no image but that of
 //! the project's files.
 
-pub(crate) mod deployment;
+mod deployment;
 mod removal;
-mod rollback;
-mod stepwise;
 
-pub use removal::{ObjectKind, StackObject, list_objects, remove};
-pub use rollback::wait_for_restarts;
+pub use removal::remove;
 
 use crate::project_files;
 use crate::rollout::Accepted;
-use crate::service::{self, WaitOptions};
+use crate::service::WaitOptions;
 use deployment::{Definition, Deployment};
 use skep_client::Client;
 use skep_client::credentials;
@@ -41,8 +38,6 @@ pub enum ResolveImage {
     /// Only if the files name another image than at the last deploy.
     Changed,
     Never,
-    /// Always, and the deploy fails without a digest.
-    Required,
 }
 
 impl Options {
@@ -75,6 +70,7 @@ pub fn prepare(
         ));
     };
     check_keys(&project.loaded)?;
+    crate::swarm::check_operable(client)?;
     crate::origin::check(client, &project)?;
     let files = project_files::prepare_deploy(client, &mut project, &stack, sends_files)?;
     let variables = project.variable_uses();
@@ -91,16 +87,14 @@ pub fn prepare(
         definition: Definition {
             stack,
             specs,
-            sealed_secrets: None,
             rotates_files: loaded.stack.is_compose(),
-            source: "stack deploy".to_owned(),
             variables,
         },
         files: files.unwrap_or_default(),
     })
 }
 
-/// Returns when the daemon has accepted the stack or, with `wait`, when its services have converged.
+/// Returns when the daemon has accepted the stack or, with `wait`, at its verdict.
 pub fn deploy(
     client: &Client,
     prepared: Prepared,
@@ -112,13 +106,7 @@ pub fn deploy(
         deployment.dry_run()?;
         project_files::upload(client, prepared.files)?;
     }
-    let accepted = deployment.run(wait)?;
-    if let Some(wait) = wait.filter(|_| accepted.revision.is_none()) {
-        for name in &accepted.services {
-            service::wait(client, name, wait)?;
-        }
-    }
-    Ok(accepted)
+    deployment.run(wait)
 }
 
 /// This command builds nothing, so the swarm must have the images of the services with `build`.

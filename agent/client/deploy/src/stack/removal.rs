@@ -14,7 +14,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PATIENCE: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ObjectKind {
+enum ObjectKind {
     Service,
     Secret,
     Config,
@@ -25,7 +25,7 @@ impl ObjectKind {
     /// Services go first, so that the objects they use are no longer in use.
     const IN_REMOVAL_ORDER: [Self; 4] = [Self::Service, Self::Secret, Self::Config, Self::Network];
 
-    pub fn noun(self) -> &'static str {
+    fn noun(self) -> &'static str {
         match self {
             Self::Service => "service",
             Self::Secret => "secret",
@@ -35,14 +35,14 @@ impl ObjectKind {
     }
 }
 
-pub struct StackObject {
-    pub kind: ObjectKind,
-    pub name: String,
-    pub id: String,
+struct StackObject {
+    kind: ObjectKind,
+    name: String,
+    id: String,
 }
 
 impl StackObject {
-    pub fn remove(&self, client: &Client) -> RequestResult<()> {
+    fn remove(&self, client: &Client) -> RequestResult<()> {
         match self.kind {
             ObjectKind::Service => client.remove_service(&self.id),
             ObjectKind::Secret => client.remove_file(FileKind::Secret, &self.id),
@@ -53,7 +53,7 @@ impl StackObject {
 }
 
 /// Returns a stack's objects of one kind, sorted by name.
-pub fn list_objects(client: &Client, stack: &str, kind: ObjectKind) -> CliResult<Vec<StackObject>> {
+fn list_objects(client: &Client, stack: &str, kind: ObjectKind) -> CliResult<Vec<StackObject>> {
     let own = Filters::of_stack(stack);
     let object = |name, id| StackObject { kind, name, id };
     let files = |file_kind| -> CliResult<Vec<StackObject>> {

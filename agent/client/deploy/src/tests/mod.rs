@@ -96,7 +96,6 @@ fn looks_like_registry_failure(owner: &Owner, failed: &Request, fault: Fault) ->
 
 /// Checks the laws for a first and a second deploy, and returns the node after them.
 fn check_two_releases(mut owner: Owner, mut node: Node) -> Node {
-    owner.uses_stack_routes = !node.lacks_stack_routes;
     for release in [1, 2] {
         owner.write_release(release);
         if owner.way == Way::Stack {
@@ -272,24 +271,6 @@ fn stack_deploy() {
 }
 
 #[test]
-fn stack_deploy_in_steps() {
-    let node = Node {
-        lacks_stack_routes: true,
-        ..Node::default()
-    };
-    check_two_releases(Owner::new(Way::Stack), node);
-}
-
-#[test]
 fn bundle_deploy() {
     check_two_releases(Owner::new(Way::Bundle), Node::default());
-}
-
-#[test]
-fn bundle_deploy_in_steps() {
-    let node = Node {
-        finds_stacks_oversize: true,
-        ..Node::default()
-    };
-    check_two_releases(Owner::new(Way::Bundle), node);
 }

@@ -9,7 +9,8 @@ use skep_client::scripted::{Reply, Request, Script};
 use skep_images::bundle::BundleHead;
 use skep_images::{Digest, Platform};
 use skep_model::ServiceSpec;
-use skep_model::stack::{RevisionStatus, ServiceProgress, StackReport, StackRevision};
+use skep_model::project::{OperationStatus, Receipt};
+use skep_model::stack::StackReport;
 use skep_types::bundle::{DeployEvent, DeployRequest, DirectoryIdentity, StackImage, Step};
 use skep_types::stack::{Deploy, Stack};
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,9 +39,6 @@ pub(super) struct Node {
     pub(super) is_in_no_swarm: bool,
     /// The client runs on the board.
     pub(super) sees_project: bool,
-    /// It finds each bundle's stack too large for the route that deploys bundles.
-    pub(super) finds_stacks_oversize: bool,
-    pub(super) lacks_stack_routes: bool,
     /// The node whose Docker has the project's volume and image.
     pub(super) docker_node: Option<&'static str>,
     /// What that Docker has instead.
@@ -99,15 +97,6 @@ impl Script for Node {
                     json!({"ID": name, "Status": {"State": "ready"}, "Description": description})
                 }))
             }
-            ["services", name] if request.method == "DELETE" => {
-                self.state.services.remove(name).unwrap();
-                Reply::json(&())
-            }
-            ["services", "create"] | ["services", _, "update"] => {
-                let is_new = self.put_service(request.json());
-                assert_eq!(is_new, segments[1] == "create");
-                Reply::json(&())
-            }
             ["services"] => list(
                 self.state
                     .services
@@ -136,9 +125,10 @@ impl Node {
     fn answer_own_route(&mut self, route: &[&str], request: &Request) -> Reply {
         let node = request.node.as_deref().unwrap_or(REACHED);
         match *route {
-            ["stacks", ..] if self.lacks_stack_routes => Reply::error(404, "page not found"),
+            ["stacks", "any", "status"] => Reply::json(&OperationStatus::default()),
+            ["stacks", STACK, "status"] => Reply::json(&self.look()),
             ["stacks", STACK, "files"] => Reply::json(&()),
-            ["stacks", STACK] => Reply::json(&self.look()),
+            ["stacks", STACK] => Reply::json(&Stack::default()),
             ["stacks", STACK, "deploy"] => Reply::json(&self.commit(request.json())),
             ["stacks", STACK, "images"] => {
                 let specs = self
@@ -157,23 +147,11 @@ impl Node {
                     })
                 }))
             }
-            ["bundles", "deploy"] if self.finds_stacks_oversize => {
-                let failure = skep_types::bundle::Failure::new(
-                    skep_types::bundle::Cause::Oversize,
-                    "it is too large",
-                );
-                Reply::json(&skep_types::bundle::DeployEvent::Failed(failure))
-            }
             ["bundles", "deploy"] => Reply::json(&self.deploy_bundle(&request.body)),
-            ["bundles"] => {
-                self.load_bundle(&request.body);
-                Reply::bytes(Vec::new())
-            }
             ["images", "loads"] => list(request.json::<Vec<String>>().iter().filter_map(|name| {
                 Some(json!({"Name": name, "Digest": self.images.tagged?, "IsAvailable": true}))
             })),
             ["blobs", "missing"] => Reply::json(&self.missing(request.json())),
-            ["blobs", "begun"] => Reply::json(&vec![0; request.json::<Vec<Digest>>().len()]),
             ["blobs", digest] => Reply::bytes(self.images.blobs[&digest.parse().unwrap()].clone()),
             ["directory"] => {
                 let identity = DirectoryIdentity::of(request.parameter("path").unwrap().as_ref());
@@ -336,27 +314,15 @@ impl Node {
             self.looks_until_verdict = 2;
         }
         report.revision = Some(self.state.revision);
+        report.receipt = Some(Receipt::default());
         report
     }
 
-    fn look(&mut self) -> Stack {
+    fn look(&mut self) -> OperationStatus {
         self.looks_until_verdict = self.looks_until_verdict.saturating_sub(1);
-        let mut revision = StackRevision::default();
-        revision.number = self.state.revision;
-        revision.status = if self.looks_until_verdict == 0 {
-            RevisionStatus::Deployed
-        } else {
-            RevisionStatus::Deploying
-        };
-        let names = self.state.services.keys();
-        let mut stack = Stack {
-            services: names
-                .map(|name| (name.clone(), ServiceProgress::default()))
-                .collect(),
-            ..Stack::default()
-        };
-        stack.history.rollout.revision = revision.number;
-        stack.history.revisions.push(revision);
-        stack
+        OperationStatus {
+            is_done: self.looks_until_verdict == 0,
+            ..OperationStatus::default()
+        }
     }
 }

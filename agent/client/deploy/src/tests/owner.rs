@@ -30,8 +30,6 @@ pub(super) struct Owner {
     directory: TempDir,
     pub(super) computer: Computer,
     pub(super) way: Way,
-    /// The project mounts a directory of its own, and the deploy waits for the leader's verdict.
-    pub(super) uses_stack_routes: bool,
     pub(super) replicates: bool,
     pub(super) is_dry_run: bool,
 }
@@ -42,7 +40,6 @@ impl Owner {
             directory: tempfile::tempdir().unwrap(),
             computer: Computer::with_release(0),
             way,
-            uses_stack_routes: true,
             replicates: false,
             is_dry_run: false,
         }
@@ -54,11 +51,7 @@ impl Owner {
 
     /// Each release has another image and other files, and replaces one service with a new one.
     pub(super) fn write_release(&mut self, release: u32) {
-        let bind = if self.uses_stack_routes {
-            "./html:/html"
-        } else {
-            ""
-        };
+        let bind = "./html:/html";
         let replicates = if self.replicates {
             "x-skep-replicate: true"
         } else {
@@ -143,7 +136,7 @@ secrets:
             is_quiet: true,
             interrupt,
         };
-        let wait = self.uses_stack_routes.then_some(&wait);
+        let wait = Some(&wait);
         match self.way {
             Way::Compose | Way::Up => self.deploy_project(client, interrupt),
             Way::Stack => {
@@ -186,13 +179,6 @@ secrets:
         let Some(accepted) = deployed.accepted else {
             return Ok(());
         };
-        screen
-            .follow(
-                STACK,
-                accepted.revision.unwrap(),
-                accepted.services,
-                interrupt,
-            )
-            .map(drop)
+        screen.finish(STACK, &accepted.report, interrupt)
     }
 }

@@ -175,6 +175,13 @@ pub(super) static ROWS: &[Row] = rows! {
         GET "/skep/v1/kept-files" Admin Full "List the files that this node has set aside" internal;
         POST "/skep/v1/stacks/{name}/deploy" Admin Full "Deploy a stack" internal;
         POST "/skep/v1/stacks/{name}/rollback" Admin Full "Roll a stack back";
+        POST "/skep/v1/stacks/{name}/start" Operator Full "Start services of a project" internal;
+        POST "/skep/v1/stacks/{name}/stop" Operator Full "Stop services of a project" internal;
+        POST "/skep/v1/stacks/{name}/restart" Operator Full "Restart services of a project" internal;
+        POST "/skep/v1/stacks/{name}/scale" Operator Full "Scale services of a project" internal;
+        POST "/skep/v1/stacks/{name}/kill" Admin Full "Kill the containers of services of a project" internal;
+        POST "/skep/v1/stacks/{name}/down" Admin Full "Remove services of a project" internal;
+        POST "/skep/v1/stacks/{name}/status" Reader Full "Show how far an operation is" internal;
         POST "/skep/v1/stacks/{name}/images" Admin Full "Fetch a stack's images to this node" internal;
         POST "/skep/v1/stacks/{name}/files" Admin Full "Store a project's Compose files and env files for its backups" internal;
         GET "/skep/v1/directory" Admin Full "Identify a directory of this node" internal;

@@ -12,7 +12,7 @@ mod plan;
 pub(crate) mod project_images;
 mod restricted;
 
-use crate::http::internal::InternalClient;
+use crate::http::internal::{InternalClient, decode};
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::{RouteTarget, Router};
@@ -29,16 +29,18 @@ use skep_bundle::marker::{self, Marker};
 use skep_images::Digest;
 use skep_images::bundle::{BundleHead, PublicKey};
 use skep_model::error::NO_LEADER;
+use skep_model::project::{Goal, OperationStatus, StatusQuery};
 use skep_types::bundle::{
     BundleOrigin, Cause, DEPLOY_PATH, DeployEvent, DeployRequest, Failure, Step,
 };
 use skep_types::secret;
-use skep_types::stack::Stack;
+use skep_types::stack::NEEDS_UPGRADE;
 use skep_types::swarm::Swarm;
 use smol::channel::{Receiver, Sender, bounded};
 use smol::lock::Semaphore;
 use smol::stream::StreamExt as _;
 use std::io::{BufRead, BufReader, Read};
+use std::time::Instant;
 
 /// Events that wait for a slow client.
 const EVENTS_MAX: usize = 64;
@@ -63,8 +65,9 @@ async fn deploy<B: Backend>(call: Call<B>) -> Result<Reply> {
         if !matches!(call.node.leader().await, Leadership::Local) {
             return Err(Error::unavailable(NO_LEADER));
         }
-    } else if let Err(error) = api.get::<Stack>(&stack_path("any", "")).await {
+    } else if let Err(error) = status(&api, "any", &StatusQuery::default()).await {
         return match (error.kind, call.node.leader().await) {
+            (Kind::NotFound, _) => Err(Error::unavailable(NEEDS_UPGRADE)),
             (Kind::Forbidden, Leadership::Remote(leader)) => {
                 proxy::post_stream(call, &leader, DEPLOY_PATH).await
             }
@@ -76,6 +79,15 @@ async fn deploy<B: Backend>(call: Call<B>) -> Result<Reply> {
     let upload = Box::new(BufReader::new(blocking_io::BodyReader::for_file(reader)));
     let events = start(api, is_restricted, None, upload);
     Ok(response::ndjson(events.map(Ok)))
+}
+
+async fn status<B: Backend>(
+    api: &InternalClient<B>,
+    stack: &str,
+    query: &StatusQuery,
+) -> Result<OperationStatus> {
+    let path = stack_path(stack, "/status");
+    decode(&path, &api.post(&path, query).await?)
 }
 
 /// Starts a deploy, which goes on if its caller leaves after the upload. Without a `request`, the
@@ -177,15 +189,14 @@ impl<B: Backend> Deploy<B> {
         let (stack, services) = plan.into_names();
         let digest = head.digest().map_err(failure)?;
         drop(head);
-        let revision = report.revision.filter(|_| request.until >= Step::Judged);
-        let follower = revision.map(|revision| {
-            Follower::new(
-                &stack,
-                revision,
-                services.clone(),
-                request.until == Step::Proven,
-            )
-        });
+        let goal = match request.until {
+            Step::Proven => Some(Goal::Proven),
+            Step::Judged => Some(Goal::Working),
+            _ => None,
+        };
+        let follower = goal
+            .zip(report.receipt.clone())
+            .map(|(goal, receipt)| Follower::new(&stack, receipt, goal, Instant::now));
         self.emit(DeployEvent::Accepted {
             stack: stack.clone(),
             services,
@@ -199,7 +210,7 @@ impl<B: Backend> Deploy<B> {
         };
         let mut owes_marker = request.leaves_marker;
         while owes_marker || !self.events.is_closed() {
-            for event in self.look(&stack, &mut follower).await {
+            for event in self.look(&mut follower).await {
                 if matches!(event, DeployEvent::Deployed(_)) {
                     self.leave_marker(&request, digest).await;
                     owes_marker = false;
@@ -278,11 +289,12 @@ impl<B: Backend> Deploy<B> {
         load.await.map(drop).map_err(failure)
     }
 
-    async fn look(&self, stack: &str, follower: &mut Follower) -> Vec<DeployEvent> {
-        match self.api.get::<Stack>(&stack_path(stack, "")).await {
-            Ok(state) => follower.on_state(&state),
+    async fn look(&self, follower: &mut Follower) -> Vec<DeployEvent> {
+        match status(&self.api, follower.stack(), follower.query()).await {
+            Ok(status) => follower.on_status(status),
             Err(error) => {
-                let may_pass = !matches!(error.kind, Kind::NotFound | Kind::Forbidden);
+                // The next leader may be a board that has yet to be upgraded.
+                let may_pass = error.kind != Kind::Forbidden;
                 follower.on_error(&error.message, may_pass)
             }
         }

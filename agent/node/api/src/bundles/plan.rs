@@ -19,7 +19,6 @@ use skep_model::stack::{DeployOptions, ReleaseNumber, StackReport};
 use skep_model::{STACK_LABEL, WORKER_ACCESS_REMEDY};
 use skep_types::bundle::{BundleOrigin, Cause, DeployEvent, DeployRequest, Failure};
 use skep_types::image::ProgressMessage;
-use skep_types::network::Network;
 use skep_types::service::Service;
 use skep_types::stack::{self, CHECK_SECRETS_PATH, SealedSecrets};
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,6 +69,7 @@ impl<'a, B: Backend> Plan<'a, B> {
         };
         let mut options = plan.options(&settings, request, is_signed)?;
         options.variables = uses.unwrap_or_default().iter().cloned().collect();
+        options.external_volumes.clone_from(&specs.external_volumes);
         if request.stack.is_none() && settings.stack.is_none() {
             plan.warn_of_new_stack().await?;
         }
@@ -82,11 +82,14 @@ impl<'a, B: Backend> Plan<'a, B> {
             plan.pins.clone_from(&project.pins);
             options.kept.clone_from(&project.kept);
             options.orphans.clone_from(&project.orphans);
+            options.up.clone_from(&project.up);
+            options.external_volumes = &options.external_volumes - &project.expected_volumes;
+            // A bundle has no such service, unless 0.5.0 has made it, and then it keeps its policy.
+            options.without_restart.clone_from(&specs.without_restart);
         }
         for warning in specs::prepare(&mut specs) {
             deploy.emit(DeployEvent::Warning(warning)).await;
         }
-        plan.check_external_networks(&specs).await?;
         plan.request = stack::Deploy {
             sealed_secrets: sealed,
             options,
@@ -97,10 +100,7 @@ impl<'a, B: Backend> Plan<'a, B> {
                 .unwrap_or_default(),
             ..specs::request(&specs)
         };
-        specs::check_size(&plan.stack, &plan.request).map_err(|problem| {
-            let message = format!("{problem}: keep large files in an image");
-            Failure::new(Cause::Oversize, message)
-        })?;
+        specs::check_size(&plan.stack, &plan.request).map_err(refusal)?;
         Ok(plan)
     }
 
@@ -221,19 +221,6 @@ impl<'a, B: Backend> Plan<'a, B> {
         Ok(None)
     }
 
-    async fn check_external_networks(&self, specs: &Specs) -> Result<(), Failure> {
-        for name in specs::external_networks(specs).collect::<Vec<_>>() {
-            let path = format!("/networks/{}", percent_encode(name));
-            let scope = match self.deploy.api.get::<Network>(&path).await {
-                Ok(network) => Some(network.scope),
-                Err(error) if error.kind == Kind::NotFound => None,
-                Err(error) => return Err(failure(error)),
-            };
-            specs::check_external_network(name, scope.as_deref()).map_err(refusal)?;
-        }
-        Ok(())
-    }
-
     /// Ties each service to the bundle's own image, whatever its tag means by now, or to the one that
     /// the client has chosen among the swarm's. That needs no layer, so the leader's plan has it.
     pub(super) async fn pin_images(&mut self, head: &BundleHead) -> Result<(), Failure> {
@@ -329,7 +316,7 @@ impl<'a, B: Backend> Plan<'a, B> {
         match self.deploy.api.post(&path, &self.request).await {
             Ok(report) => decode(&path, &report).map_err(failure),
             Err(error) if error.kind == Kind::Invalid => Err(refusal(format!(
-                "stack {stack} is refused, and nothing was changed: {error}"
+                "{stack} is refused, and nothing was changed: {error}"
             ))),
             Err(error) => Err(failure(
                 error.context(format_args!("failed to deploy stack {stack}")),

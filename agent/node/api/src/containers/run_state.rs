@@ -120,7 +120,7 @@ async fn start_container<B: ContainerLifecycle + Peers + SwarmRequests>(
     // The leader is asked first, because this node may not have heard of a stop yet.
     let start_stopped = |spec: &mut ServiceSpec| {
         // A restore starts its services itself, once their data is whole.
-        if spec.stopped_replicas().is_some() && !spec.is_stopped_for_restore() {
+        if spec.is_stopped() && !spec.is_stopped_for_restore() {
             spec.start();
             // Docker's own `start` does not ask whether the container's steps have completed.
             spec.task_template.restart();

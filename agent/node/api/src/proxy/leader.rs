@@ -159,8 +159,13 @@ pub(super) async fn handle<B: Peers>(
     handler: Handler<B>,
     mut request: RawRequest,
 ) -> Result<Reply> {
-    // Buffer the body. The largest is a config of 1000 KiB.
-    let body = Bytes::from(read_body(&mut request.body, JSON_BYTES_MAX).await?);
+    // A stack's request has all its secrets and configs.
+    let limit = if request.head.uri.path().contains("/skep/v1/stacks/") {
+        skep_types::stack::DEPLOY_BYTES_MAX
+    } else {
+        JSON_BYTES_MAX
+    };
+    let body = Bytes::from(read_body(&mut request.body, limit).await?);
     let head = RequestHead {
         method: request.head.method.clone(),
         uri: request.head.uri.clone(),

@@ -1,26 +1,49 @@
-//! `/skep/v1/stacks`: deploys and rolls back whole stacks, and reports their history.
+//! `/skep/v1/stacks`: the operations on projects and stacks, their status, and their history.
 
 use super::secrets::file_spec;
 use super::services::{check_image_reference, spec_warnings, stored_login};
 use super::spec::canonicalize;
 use super::{read_state, to_json};
 use crate::http::query::percent_encode;
-use crate::http::request::Call;
+use crate::http::request::{Call, parse_json};
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use crate::proxy;
-use skep_backend::{Peers, Stacks, SwarmView};
+use skep_backend::{Backend, Peers, Stacks, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_bundle::passphrase::PASSPHRASE_BYTES_MAX;
+use skep_model::project::{StatusQuery, Verb};
 use skep_model::stack::{StackDeploy, StackHistory, StackRequest};
 use skep_model::{FileKind, FileSpec};
 use skep_registry::Login;
-use skep_types::stack::{CHECK_SECRETS_PATH, Deploy, SealedSecrets, Stack};
+use skep_types::secret;
+use skep_types::stack::{
+    CHECK_SECRETS_PATH, DEPLOY_BYTES_MAX, Deploy, Operate, SealedSecrets, Stack,
+};
 
-pub(super) fn routes<B: Stacks + SwarmView>(router: &mut Router<B>) {
+pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     router.get("/skep/v1/stacks/{name}", inspect);
     router.post("/skep/v1/stacks/{name}/deploy", deploy);
     router.post("/skep/v1/stacks/{name}/rollback", roll_back);
+    router.post("/skep/v1/stacks/{name}/start", |call| {
+        operate(call, Verb::Start)
+    });
+    router.post("/skep/v1/stacks/{name}/stop", |call| {
+        operate(call, Verb::Stop)
+    });
+    router.post("/skep/v1/stacks/{name}/restart", |call| {
+        operate(call, Verb::Restart)
+    });
+    router.post("/skep/v1/stacks/{name}/scale", |call| {
+        operate(call, Verb::Scale)
+    });
+    router.post("/skep/v1/stacks/{name}/kill", |call| {
+        operate(call, Verb::Kill)
+    });
+    router.post("/skep/v1/stacks/{name}/down", |call| {
+        operate(call, Verb::Down)
+    });
+    router.post("/skep/v1/stacks/{name}/status", status);
     router.post(CHECK_SECRETS_PATH, check_secrets);
     router.post(skep_types::bundle::PASSPHRASE_PATH, keep_passphrase);
 }
@@ -41,7 +64,7 @@ pub(crate) async fn stack_history<B: Peers>(node: &B, name: &str) -> Result<Stac
 
 async fn inspect<B: SwarmView>(call: Call<B>) -> Result<Reply> {
     let name = call.param("name").to_owned();
-    // A deploy polls this route, so the revisions' specs are compared only on request.
+    // The dashboard polls this route, so the revisions' specs are compared only on request.
     let with_changes = call.query.flag("changes");
     let with_updates = call.query.flag("updates");
     let with_origins = call.query.flag("origins");
@@ -52,14 +75,6 @@ async fn inspect<B: SwarmView>(call: Call<B>) -> Result<Reply> {
         let history = view.state().record(&name).filter(|_| !services.is_empty());
         let history: StackHistory = history.unwrap_or_default();
         let revision = history.rollout.revision;
-        let attempts = view.latest_attempts(&name, revision);
-        let missed = attempts.iter().filter_map(|(volume, attempt)| {
-            let reason = attempt.missed.as_ref().filter(|_| attempt.to == revision)?;
-            Some(format!(
-                "volume {volume} has no restore point from before revision {revision}: {reason}"
-            ))
-        });
-        let missed_points = missed.collect();
         let mut origins = Vec::new();
         if with_origins {
             origins = skep_control::stack::origins(view.state(), &name);
@@ -76,9 +91,7 @@ async fn inspect<B: SwarmView>(call: Call<B>) -> Result<Reply> {
             knows_compose: true,
             is_project: view.state().ways_back(&name).is_project,
             has_data: view.stack_has_data(&name),
-            has_restore_points: !attempts.is_empty()
-                && attempts.values().all(|attempt| attempt.missed.is_none()),
-            missed_points,
+            has_restore_points: skep_control::stack::has_restore_points(view, &name, revision),
             origins,
             updates: with_updates.then(|| skep_control::updates::statuses(view, &name, wall)),
             changes: with_changes
@@ -88,8 +101,74 @@ async fn inspect<B: SwarmView>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&stack.await?))
 }
 
-async fn deploy<B: Stacks>(mut call: Call<B>) -> Result<Reply> {
-    let body: Deploy = call.json().await?;
+async fn status<B: SwarmView>(mut call: Call<B>) -> Result<Reply> {
+    let query: StatusQuery = call.json().await?;
+    let name = call.param("name").to_owned();
+    let status = read_state(&call.node, move |view| {
+        Ok(skep_control::stack::status(view, &name, &query))
+    });
+    Ok(response::json(&status.await?))
+}
+
+async fn operate<B: Stacks>(mut call: Call<B>, verb: Verb) -> Result<Reply> {
+    let body: Operate = parse_json(&call.bytes(DEPLOY_BYTES_MAX).await?)?;
+    let mut order = body.order;
+    let mut files = file_specs(body.secrets, body.configs)?;
+    // The role belongs to the route, so no other verb may send a signal.
+    order.stop.signal = order.stop.signal.filter(|_| verb == Verb::Kill);
+    let mut warnings = Vec::new();
+    // Even a comparison would tell an operator whether a guessed secret is right.
+    if !call.origin.is_trusted() && !(files.is_empty() && order.edits.is_empty()) {
+        files.clear();
+        order.edits.clear();
+        warnings.push(
+            "WARNING: this key may send no files, so the containers keep the deployed secrets and configs"
+                .to_owned(),
+        );
+    }
+    let request = StackRequest::Operate {
+        stack: call.param("name").to_owned(),
+        verb,
+        order,
+        files,
+    };
+    let mut report = call.node.change_stack(request).await?;
+    report.warnings.extend(warnings);
+    Ok(response::json(&report))
+}
+
+fn file_specs(
+    secrets: Vec<secret::Spec>,
+    configs: Vec<secret::Spec>,
+) -> Result<Vec<(FileKind, FileSpec)>> {
+    let secrets = secrets.into_iter().map(|file| (FileKind::Secret, file));
+    let configs = configs.into_iter().map(|file| (FileKind::Config, file));
+    secrets
+        .chain(configs)
+        .map(|(kind, file)| Ok((kind, *file_spec(file, kind)?)))
+        .collect()
+}
+
+/// Looks into the images that decide whether a service without `restart` is a server.
+async fn find_exposed_ports<B: Backend>(node: &B, deploy: &mut StackDeploy) {
+    for spec in &deploy.services {
+        let container = &spec.task_template.container_spec;
+        // The leader refuses a service for which it needs the answer, and lacks it.
+        if deploy.options.without_restart.contains(&spec.name)
+            && container.runs_image_command()
+            && !deploy.exposes_port.contains_key(&container.image)
+            && let Ok((found, _)) = node.resolve_image(&container.image).await
+            && let Some(exposes_port) = found.exposes_port
+        {
+            deploy
+                .exposes_port
+                .insert(container.image.clone(), exposes_port);
+        }
+    }
+}
+
+async fn deploy<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+    let body: Deploy = parse_json(&call.bytes(DEPLOY_BYTES_MAX).await?)?;
     let mut deploy = StackDeploy::default();
     let mut warnings = Vec::new();
     deploy.stack = call.param("name").to_owned();
@@ -98,14 +177,7 @@ async fn deploy<B: Stacks>(mut call: Call<B>) -> Result<Reply> {
     if let Some(sealed) = body.sealed_secrets {
         deploy.files = unseal(&call.node, sealed).await?;
     }
-    for (kind, files) in [
-        (FileKind::Secret, body.secrets),
-        (FileKind::Config, body.configs),
-    ] {
-        for file in files {
-            deploy.files.push((kind, *file_spec(file, kind)?));
-        }
-    }
+    deploy.files.extend(file_specs(body.secrets, body.configs)?);
     for spec in body.services {
         let checked = check_image_reference(&spec).and_then(|()| spec_warnings(&spec));
         warnings.extend(crate::ignored::service_warnings(&to_json(&spec)));
@@ -118,6 +190,7 @@ async fn deploy<B: Stacks>(mut call: Call<B>) -> Result<Reply> {
         }
         deploy.services.push(canonicalize(spec));
     }
+    find_exposed_ports(&call.node, &mut deploy).await;
     let mut report = call.node.change_stack(StackRequest::Deploy(deploy)).await?;
     report.warnings.splice(..0, warnings);
     Ok(response::json(&report))

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a node that could not be asked is a warning, and never counts as having nothing.
 
+mod changes;
 mod kept;
 mod points;
 
@@ -33,6 +34,8 @@ pub(crate) fn routes<B: Peers + Replicas + Volumes>(router: &mut Router<B>) {
 pub(crate) struct Project {
     pub(crate) name: String,
     pub(crate) history: StackHistory,
+    /// Its services differ from those of its current revision.
+    is_changed_by_hand: bool,
     pub(crate) has_services: bool,
     pub(crate) is_running: bool,
     is_compose: bool,
@@ -64,6 +67,7 @@ impl Project {
                 .record(&name)
                 .filter(|_| has_services)
                 .unwrap_or_default(),
+            is_changed_by_hand: skep_control::stack::is_changed_by_hand(state, &name),
             has_services,
             is_running: view.stack_runs(&name),
             // Only the verbs of `compose` reach a stack that has been removed.
@@ -114,6 +118,8 @@ impl Project {
     fn recorded_entries(&self, state: &State) -> Vec<Entry> {
         let revisions = self.history.revisions.iter();
         let mut entries: Vec<Entry> = revisions.map(|revision| self.release(revision)).collect();
+        let record: skep_model::project::Project = state.record(&self.name).unwrap_or_default();
+        entries.extend(changes::entries(&self.name, &record, &self.history));
         for (_, log) in state.records::<FailoverLog>() {
             let failovers = log.failovers.iter();
             let own = failovers.filter(|failover| !failover.volumes.is_disjoint(&self.volumes));
@@ -129,7 +135,12 @@ impl Project {
         let rollout = &self.history.rollout;
         let is_current = revision.number == rollout.revision;
         let mut parts = vec![revision.status.as_str().to_owned()];
-        parts.extend(is_current.then(|| "current".to_owned()));
+        let standing = if self.is_changed_by_hand {
+            "changed by hand since"
+        } else {
+            "current"
+        };
+        parts.extend(is_current.then(|| standing.to_owned()));
         let left = rollout.rolled_back_from.filter(|_| is_current);
         parts.extend(left.map(|left| format!("rolled back from revision {left}")));
         let mut description = format!("{} ({})", parts.join(", "), revision.source);
@@ -142,7 +153,7 @@ impl Project {
             time: revision.created_at,
             revision: Some(revision.number),
             status: Some(revision.status),
-            is_current,
+            is_current: is_current && !self.is_changed_by_hand,
             description,
             ..Entry::default()
         }
@@ -208,7 +219,7 @@ async fn show<B: Peers + Replicas + Volumes>(call: Call<B>) -> Result<Reply> {
     }
     let points = StackPoints::gather(node, &project).await?;
     let is_release = |entry: &Entry| entry.kind == EntryKind::Release;
-    for release in entries.iter_mut().filter(|entry| is_release(entry)) {
+    for release in entries.iter_mut().filter(|entry| entry.status.is_some()) {
         release.time = points.start_of(&project, release).unwrap_or(release.time);
     }
     entries.extend(points.entries(&project));

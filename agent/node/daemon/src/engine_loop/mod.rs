@@ -387,6 +387,7 @@ fn describe_step(step: &Step) -> String {
         Step::Prepare(run) => format!("prepare {}", run.name),
         Step::Start { task } => format!("start {task}"),
         Step::Stop { task, grace_ms } => format!("stop {task} within {grace_ms} ms"),
+        Step::Signal { task, signal } => format!("send {} to {task}", signal.as_str()),
         Step::Remove { task } => format!("remove {task}"),
         Step::RestartLocal { container } => format!("restart container {container}"),
         Step::Measure { task } => format!("measure {task}"),

@@ -72,8 +72,6 @@ pub(super) struct ContainerInner {
     pub(crate) is_restarting: bool,
     /// A start is in progress, so the volumes that it has mounted are in use.
     pub(crate) is_starting: bool,
-    /// The process has got `SIGSTOP`, and no `SIGCONT` since.
-    pub(crate) is_suspended: bool,
     /// Its last task has let go of it, so its removal follows.
     pub(crate) is_released: bool,
     freezes: freeze_turns::FreezeTurns,

@@ -67,9 +67,7 @@ impl Executor {
     ) -> Result<()> {
         let (task, shim) = {
             let inner = container.lock();
-            // `compose kill` suspends a container before it has it stopped, and runs no hook.
-            let shim = inner.shim.clone().filter(|_| !inner.is_suspended);
-            (inner.record.task.clone(), shim)
+            (inner.record.task.clone(), inner.shim.clone())
         };
         if let Some((task, shim)) = task.zip(shim)
             // Boxed, because few containers have hooks.

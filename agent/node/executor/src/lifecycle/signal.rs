@@ -5,8 +5,6 @@ use skep_model::parse_signal;
 
 pub(super) const KILL: i32 = 9;
 pub(super) const TERM: i32 = 15;
-pub(super) const CONT: i32 = 18;
-pub(super) const STOP: i32 = 19;
 
 /// Parses a signal such as `TERM`, `sigterm`, `15` or `RTMIN+3`.
 pub(super) fn parse(text: &str) -> Result<i32> {

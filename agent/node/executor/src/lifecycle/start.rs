@@ -170,7 +170,6 @@ impl Executor {
             let pid = u32::try_from(shim.pid()).unwrap_or(0);
             inner.set_running(pid, WallTime(shim.started_at()));
             inner.shim = Some(shim.clone());
-            inner.is_suspended = false;
             inner.sandbox = sandbox;
             std::mem::take(&mut inner.waiting)
         };

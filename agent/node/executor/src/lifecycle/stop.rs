@@ -2,7 +2,7 @@
 
 use super::Executor;
 use super::freeze::settle_freezer;
-use super::signal::{self, CONT, KILL, STOP, TERM};
+use super::signal::{self, KILL, TERM};
 use crate::container::record::Status;
 use crate::container::{Container, Initiator};
 use skep_base::clock::with_timeout;
@@ -189,9 +189,6 @@ impl Executor {
         };
         let shim = shim.ok_or_else(|| Error::not_found("its process is gone"))?;
         shim.signal(signal, false).await?;
-        if [STOP, CONT].contains(&signal) {
-            container.lock().is_suspended = signal == STOP;
-        }
         self.inner
             .events
             .emit(container, "kill", &[("signal", signal.to_string())]);

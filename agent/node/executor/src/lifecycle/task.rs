@@ -55,6 +55,14 @@ impl Executor {
             Step::Prepare(run) => Some(self.prepare(*run).await),
             Step::Start { task } => self.start_task(task).await,
             Step::Stop { task, grace_ms } => self.stop_task(task, grace_ms).await,
+            Step::Signal { task, signal } => {
+                let container = self.inner.containers.owned_by(&task)?;
+                // A process that has just exited reports that itself, and the engine stops any other.
+                if let Err(error) = self.kill(container.id.as_str(), signal.as_str()).await {
+                    log::info!("task {task}: {error}");
+                }
+                None
+            }
             Step::Remove { task } => Some(self.remove_task(task).await),
             Step::RestartLocal { container } => self.restart_local(container).await,
             Step::Measure { task } => self.inner.stats.usage(task).await,

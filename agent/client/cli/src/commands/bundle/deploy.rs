@@ -46,8 +46,8 @@ fn run(inv: &Invocation) -> CliResult {
         interrupt: &Interrupt::install(!waits)?,
     };
     let accepted = bundle::deploy(&inv.client, &options, waits.then_some(&wait))?;
-    if let Some(accepted) = accepted
-        && let Some(revision) = accepted.revision
+    if let Some(revision) = accepted.report.revision
+        && accepted.report.receipt.is_some()
         && !waits
         && !flags.changed("detach")
         && !options.is_quiet

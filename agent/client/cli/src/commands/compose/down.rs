@@ -1,7 +1,6 @@
 //! `down` and `rm`: remove a project's services.
 
 use super::DRY_RUN_FLAG;
-use super::lifecycle::warn_of_unreachable_nodes;
 use super::options::{TIMEOUT_FLAG, compose, includes_orphans};
 use crate::args::command::{Arity, Command, Invocation};
 use skep_console::exit::CliResult;
@@ -53,9 +52,7 @@ fn down(inv: &Invocation) -> CliResult {
         },
         stop_timeout_seconds: inv.flags.int("timeout"),
     };
-    let stopped = compose(inv).down(&inv.operands, &options)?;
-    warn_of_unreachable_nodes(&stopped);
-    Ok(())
+    compose(inv).down(&inv.operands, &options)
 }
 
 fn remove(inv: &Invocation) -> CliResult {
@@ -63,10 +60,8 @@ fn remove(inv: &Invocation) -> CliResult {
         stops: inv.flags.bool("stop"),
         removes_anonymous_volumes: inv.flags.bool("volumes"),
     };
-    let stopped = compose(inv).remove(&inv.operands, &options, |names| {
+    compose(inv).remove(&inv.operands, &options, |names| {
         let question = format!("Going to remove {}", names.join(", "));
         prompt::confirm(inv.flags.bool("force"), &question)
-    })?;
-    warn_of_unreachable_nodes(&stopped);
-    Ok(())
+    })
 }

@@ -18,7 +18,7 @@ const PROJECT_FLAG: &str = "p project-name string The project's name, as before 
 pub(super) const HISTORY: Command = Command::new(
     &["compose history"],
     "[OPTIONS]",
-    "List the project's releases, restore points, backups, failovers and kept files, oldest first",
+    "List the project's releases, other changes, restore points, backups, failovers and kept files, oldest first",
     Arity::Exactly(0),
     &[
         "\

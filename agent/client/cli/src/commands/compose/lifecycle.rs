@@ -3,8 +3,8 @@
 use super::DRY_RUN_FLAG;
 use super::options::{self, TIMEOUT_FLAG, WAIT_FLAGS, compose};
 use crate::args::command::{Arity, Command, Invocation};
-use skep_console::exit::{self, CliResult};
-use skep_deploy::compose::{KillOptions, Stopped};
+use skep_console::exit::CliResult;
+use skep_deploy::compose::KillOptions;
 
 pub(super) const START: Command = Command::new(
     &["compose start"],
@@ -74,9 +74,7 @@ fn start(inv: &Invocation) -> CliResult {
 }
 
 fn stop(inv: &Invocation) -> CliResult {
-    let stopped = compose(inv).stop(&inv.operands, options::stop_timeout(&inv.flags))?;
-    warn_of_unreachable_nodes(&stopped);
-    Ok(())
+    compose(inv).stop(&inv.operands, options::stop_timeout(&inv.flags))
 }
 
 fn restart(inv: &Invocation) -> CliResult {
@@ -93,17 +91,5 @@ fn kill(inv: &Invocation) -> CliResult {
         signal: inv.flags.get("signal").unwrap_or("KILL").to_owned(),
         includes_orphans: options::includes_orphans(&inv.flags),
     };
-    let stopped = compose(inv).kill(&inv.operands, &options)?;
-    warn_of_unreachable_nodes(&stopped);
-    Ok(())
-}
-
-pub(super) fn warn_of_unreachable_nodes(stopped: &Stopped) {
-    if !stopped.unreachable_nodes.is_empty() {
-        exit::warn(&format!(
-            "WARNING: cannot reach {}: if a container of these services is left there, it stops when \
-             its board returns",
-            stopped.unreachable_nodes.join(", ")
-        ));
-    }
+    compose(inv).kill(&inv.operands, &options)
 }

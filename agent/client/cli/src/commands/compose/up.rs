@@ -1,6 +1,5 @@
 //! `up`, `create`, `scale`, `build` and `pull`: the verbs that send a project or its images to the swarm.
 
-use super::lifecycle::warn_of_unreachable_nodes;
 use super::logs::{self, LineFormat};
 use super::options::{self, CREATE_FLAGS, TIMEOUT_FLAG, WAIT_FLAGS, compose, compose_with_quiet};
 use super::{DRY_RUN_FLAG, watch};
@@ -147,12 +146,11 @@ fn up(inv: &Invocation) -> CliResult {
     let end = attached.finish(&watch::exec_with(&inv.client), &report);
     // The last lines may explain a failure. A script needs the result even if they cannot be read.
     let printed = logs.finish().and(attached.report_last_exits(&report));
-    let (stopped, code) = match end? {
+    let code = match end? {
         AttachEnd::Exited => return printed,
-        AttachEnd::Interrupted(stopped) => (stopped, 130),
-        AttachEnd::Aborted { stopped, code } => (stopped, code),
+        AttachEnd::Interrupted => 130,
+        AttachEnd::Aborted { code } => code,
     };
-    warn_of_unreachable_nodes(&stopped);
     if let Err(error) = printed {
         exit::warn(&format!(
             "WARNING: the last lines of the logs are missing: {}",

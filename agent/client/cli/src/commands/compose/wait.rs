@@ -1,6 +1,5 @@
 //! `wait`: ends when the containers of some services have exited, with their exit code.
 
-use super::lifecycle::warn_of_unreachable_nodes;
 use super::options::compose;
 use crate::args::command::{Arity, Command, Invocation};
 use skep_console::exit::{self, CliResult, Exit};
@@ -28,7 +27,7 @@ fn run(inv: &Invocation) -> CliResult {
             removes_orphans: true,
             ..DownOptions::default()
         };
-        warn_of_unreachable_nodes(&compose.down(&[], &options)?);
+        compose.down(&[], &options)?;
     }
     match code {
         0 => Ok(()),

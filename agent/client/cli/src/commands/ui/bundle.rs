@@ -116,10 +116,7 @@ fn run(
             let warnings = transcript.warnings().trim_end().to_owned();
             Message::Done { stack, warnings }
         }
-        Err(mut failure) => {
-            if failure.cause == Cause::Oversize {
-                failure.message += ", or use `skep bundle deploy`.";
-            }
+        Err(failure) => {
             let text = transcript.of_failure(&failure);
             Message::Error(
                 text.trim_end()

@@ -17,14 +17,10 @@ fn a_dependant_restarts_with_its_dependency_if_it_asks_to() {
     compose.restart(&keys("db"), wait).unwrap();
     assert_eq!(
         shop.take_changes(),
-        ["restart shop_db", "restart shop_api", "restart shop_web"]
+        ["restart shop_api", "restart shop_db", "restart shop_web"]
     );
     compose.restart_alone(&keys("db"), wait).unwrap();
     assert_eq!(shop.take_changes(), ["restart shop_db"]);
-
-    shop.write("compose.yaml", &CHAIN.replace("first", "second"));
-    compose.up(&[], &UpOptions::default()).unwrap();
-    assert_eq!(shop.take_changes(), ["deploy shop_db", "restart shop_api"]);
 
     compose.stop(&keys("api"), wait).unwrap();
     compose.restart(&keys("db"), wait).unwrap();

@@ -30,10 +30,10 @@ fn up_replaces_an_unchanged_container_only_if_asked_or_if_it_has_exited() {
     };
     assert_eq!(up(true, true), ["deploy shop_app", "deploy shop_db"]);
     assert_eq!(up(false, false), NOTHING);
-    assert_eq!(up(true, false), ["restart shop_app"]);
-    assert_eq!(up(false, true), ["restart shop_db"]);
+    assert_eq!(up(true, false), ["deploy shop_app"]);
+    assert_eq!(up(false, true), ["deploy shop_db"]);
     shop.swarm().complete("shop_db");
-    assert_eq!(up(false, false), ["restart shop_db"]);
+    assert_eq!(up(false, false), ["deploy shop_db"]);
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn an_attached_up_ends_with_the_named_services_and_leaves_their_dependencies() {
 #[test]
 fn scale_deploys_the_files_unless_the_key_may_only_update() {
     let shop = Shop::deployed(APP_AND_DB);
-    for (replicas, change) in [(2, "deploy shop_db"), (3, "update shop_db")] {
+    for (replicas, change) in [(2, "deploy shop_db"), (3, "scale shop_db")] {
         let key = "db".to_owned();
         shop.compose()
             .scale(&[Scale { key, replicas }], CreateOptions::default())
@@ -200,10 +200,10 @@ fn create_leaves_new_services_stopped_and_existing_ones_alone() {
         "compose.yaml",
         "services: {agent: {image: busybox, deploy: {mode: global}}}",
     );
-    assert_fails_with(
-        shop.compose().create(&[], &CreateOptions::default(), &[]),
-        "service agent is global or a job",
-    );
+    shop.compose()
+        .create(&[], &CreateOptions::default(), &[])
+        .unwrap();
+    assert!(shop.swarm().services["shop_agent"].spec.is_stopped());
 }
 
 #[test]
@@ -264,25 +264,4 @@ fn a_watch_syncs_a_directory_that_appears_later_and_then_restarts() {
         shop.take_changes(),
         ["upload to shop_web.1", "restart shop_web"]
     );
-}
-
-#[test]
-fn force_recreate_also_replaces_the_containers_of_a_stopped_service() {
-    let shop = Shop::deployed("services: {web: {image: busybox}}");
-    let compose = shop.compose();
-    compose.stop(&[], WaitOptions::default()).unwrap();
-    let mut up = UpOptions::default();
-    up.recreate.named = true;
-    let forced_updates = || {
-        shop.swarm().services["shop_web"]
-            .spec
-            .task_template
-            .force_update
-    };
-    shop.swarm().refusals.insert("/skep/v1/bundles", 500);
-    assert!(compose.up(&[], &up).is_err());
-    assert_eq!(forced_updates(), 0, "a refused deploy keeps the container");
-    shop.swarm().refusals.clear();
-    compose.up(&[], &up).unwrap();
-    assert_eq!(forced_updates(), 1);
 }

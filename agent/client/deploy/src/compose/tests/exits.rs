@@ -2,9 +2,6 @@
 
 use super::swarm::Swarm;
 use super::{APP_AND_DB, NOTHING, Shop, assert_fails_with, keys};
-use crate::compose::converge::ConvergeOptions;
-use crate::compose::deployed::DeployedProject;
-use crate::compose::repeats::{Repeats, without_restart};
 use crate::compose::{AbortOptions, AttachEnd, AttachOptions, ContainerExit, UpOptions};
 use skep_console::exit::CliResult;
 use skep_model::stack::ServicePhase;
@@ -147,46 +144,6 @@ fn an_attached_up_hands_over_the_logs_before_the_services_run() {
     let mut attached = compose.up(&[], &options).unwrap().unwrap();
     assert_eq!(attached.followed_services().len(), 2);
     assert_fails_with(attached.finish(&|_, _| Ok(()), &|_| Ok(())), "it is stuck");
-}
-
-#[test]
-fn a_service_that_is_repeated_unasked_is_named_when_it_is_created_and_when_it_fails() {
-    let shop = Shop::new(
-        "services:
-  load: {image: busybox}
-  once: {image: busybox, restart: 'no'}
-  step: {image: busybox}
-  web: {image: busybox, restart: on-failure, depends_on: {step: {condition: service_completed_successfully}}}",
-    );
-    let compose = shop.compose();
-    let deploy = || {
-        let (files, target) = compose.open_to_deploy(&[]).unwrap();
-        let unasked = without_restart(&files, "shop");
-        let started = compose
-            .start_deploy(files, target, &ConvergeOptions::default())
-            .unwrap();
-        (Repeats::new(&started, &unasked), started)
-    };
-    let (repeats, started) = deploy();
-    let line = repeats.describe_created(&started).unwrap();
-    assert!(
-        line.contains("failure: load. With restart: \"no\""),
-        "{line}"
-    );
-
-    let (mut repeats, started) = deploy();
-    assert_eq!(repeats.describe_created(&started), None);
-    for service in ["shop_load", "shop_once", "shop_step", "shop_web"] {
-        shop.swarm().fail(service, 2);
-    }
-    let deployed = DeployedProject::read(&shop.client, "shop").unwrap();
-    let warnings = repeats.take_failures(&started, &deployed);
-    assert_eq!(warnings.len(), 1, "{warnings:?}");
-    assert!(
-        warnings[0].contains("service load has failed"),
-        "{warnings:?}"
-    );
-    assert_eq!(repeats.take_failures(&started, &deployed), NOTHING);
 }
 
 #[test]

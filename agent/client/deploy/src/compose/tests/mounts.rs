@@ -86,17 +86,3 @@ fn only_a_path_that_a_one_off_can_write_is_named_with_its_volume() {
         "{warnings:?}"
     );
 }
-
-#[test]
-fn a_one_off_gives_its_port_up_once_it_has_exited() {
-    let shop = Shop::deployed(DB);
-    run_with_volumes(&shop, "").unwrap();
-    let name = shop.one_off().unwrap().name;
-    let ports = || shop.one_off().unwrap().endpoint_spec.unwrap().ports.len();
-    shop.deploy();
-    assert_eq!(ports(), 1);
-    shop.swarm().complete(&name);
-    shop.deploy();
-    assert_eq!(ports(), 0);
-    assert_eq!(shop.one_off().unwrap().mode.replicas(), 0);
-}

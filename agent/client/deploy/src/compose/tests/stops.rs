@@ -1,17 +1,14 @@
 //! Tests `start`, `stop`, `restart` and `kill`, and the rules of every verb that stops containers.
 
 use super::{APP_AND_DB, NOTHING, Shop, assert_fails_with, keys};
-use crate::compose::{
-    Compose, DownOptions, KillOptions, RemoveOptions, Stopped, UpOptions, WaitOptions,
-};
+use crate::compose::{Compose, DownOptions, KillOptions, RemoveOptions, UpOptions, WaitOptions};
 use skep_client::scripted::Fault;
-use skep_client::wait::now;
 use skep_console::exit::CliResult;
 use skep_model::stack::ServicePhase;
-use skep_types::state::{RunState, TaskState};
+use skep_types::state::TaskState;
 use std::time::Duration;
 
-type Verb = fn(&Compose<'_>, &[String]) -> CliResult<Stopped>;
+type Verb = fn(&Compose<'_>, &[String]) -> CliResult;
 
 const STOPPING_VERBS: [(&str, Verb); 4] = [
     ("stop", |compose, named| {
@@ -40,7 +37,7 @@ fn signal(name: &str) -> KillOptions {
 }
 
 #[test]
-fn services_stop_before_their_dependencies_and_start_after_them() {
+fn a_start_includes_the_dependencies_and_a_restart_does_not() {
     let shop = Shop::deployed(&format!(
         "{APP_AND_DB}\n  spare: {{image: busybox, depends_on: [app]}}"
     ));
@@ -49,85 +46,17 @@ fn services_stop_before_their_dependencies_and_start_after_them() {
     compose.stop(&[], wait).unwrap();
     assert_eq!(
         shop.take_changes(),
-        ["stop shop_spare", "stop shop_app", "stop shop_db"]
+        ["stop shop_app", "stop shop_db", "stop shop_spare"]
     );
     compose.stop(&[], wait).unwrap();
     assert_eq!(shop.take_changes(), NOTHING);
     compose.start(&keys("app"), wait).unwrap();
-    assert_eq!(shop.take_changes(), ["start shop_db", "start shop_app"]);
+    assert_eq!(shop.take_changes(), ["start shop_app", "start shop_db"]);
     compose.restart(&keys("app"), wait).unwrap();
     assert_eq!(shop.take_changes(), ["restart shop_app"]);
     shop.swarm().complete("shop_db");
     compose.start(&[], wait).unwrap();
-    assert_eq!(shop.take_changes(), ["restart shop_db", "start shop_spare"]);
-}
-
-#[test]
-fn a_stop_that_no_node_confirms_is_no_success() {
-    use TaskState::{Assigned, Pending, Running, Shutdown};
-    // Each case has the desired and the actual state of the tasks that the leader lists.
-    let cases = [
-        ("the node has just gone", vec![(Running, Running)]),
-        (
-            "a successor waits for a node",
-            vec![(Shutdown, Running), (Running, Pending)],
-        ),
-        ("this leader has no report", vec![(Running, Assigned)]),
-        (
-            "this leader has no report, and a successor waits",
-            vec![(Running, Assigned), (Running, Pending)],
-        ),
-        (
-            "the task counts as ended",
-            vec![(Shutdown, Shutdown), (Running, Pending)],
-        ),
-    ];
-    let shop = Shop::deployed("services: {db: {image: busybox}}");
-    let deployed = shop.swarm().clone();
-    for (case, tasks) in cases {
-        for (name, verb) in STOPPING_VERBS {
-            for named in [keys("db"), Vec::new()] {
-                *shop.swarm() = deployed.clone();
-                shop.swarm().is_pi2_down = true;
-                shop.swarm().tasks.clear();
-                for (desired, state) in tasks.clone() {
-                    shop.swarm().add_task("shop_db", 1, desired, state);
-                }
-                let containers = shop.compose().select(&named).unwrap().containers;
-                assert_eq!(containers[0].state, RunState::Dead, "{case}");
-                let error = verb(&shop.compose(), &named).expect_err(case);
-                assert!(
-                    error.message.contains("shop_db may still run on board pi2"),
-                    "{name}: {case}: {error:?}"
-                );
-                // The node finds the order when it returns.
-                let order = &shop.take_changes()[0];
-                assert!(
-                    order == "stop shop_db" || order == "remove shop_db",
-                    "{order}"
-                );
-            }
-        }
-    }
-}
-
-#[test]
-fn a_node_that_fails_during_a_stop_confirms_nothing() {
-    for (_, verb) in STOPPING_VERBS {
-        let shop = Shop::deployed(APP_AND_DB);
-        shop.swarm().loses_pi2_at_next_stop = true;
-        assert_fails_with(verb(&shop.compose(), &keys("db")), "shop_db may still run");
-    }
-}
-
-#[test]
-fn a_repeated_stop_names_the_nodes_that_may_have_unlisted_tasks() {
-    let shop = Shop::deployed(APP_AND_DB);
-    let stop = || shop.compose().stop(&[], WaitOptions::default()).unwrap();
-    assert_eq!(stop().unreachable_nodes, NOTHING);
-    shop.swarm().is_pi2_down = true;
-    shop.swarm().tasks.clear();
-    assert_eq!(stop().unreachable_nodes, ["pi2"]);
+    assert_eq!(shop.take_changes(), ["start shop_db", "start shop_spare"]);
 }
 
 #[test]
@@ -187,12 +116,8 @@ fn neither_a_dry_run_nor_an_unknown_service_changes_anything() {
 #[test]
 fn only_sigkill_and_sigterm_stop_the_service() {
     for (name, expected) in [
-        (
-            "kill",
-            vec!["STOP shop_db.1", "stop shop_db", "KILL shop_db.1"],
-        ),
-        ("9", vec!["STOP shop_db.1", "stop shop_db", "9 shop_db.1"]),
-        ("SIGTERM", vec!["stop shop_db", "SIGTERM shop_db.1"]),
+        ("9", vec!["kill shop_db"]),
+        ("SIGTERM", vec!["kill shop_db"]),
         ("HUP", vec!["HUP shop_db.1"]),
     ] {
         let shop = Shop::deployed(APP_AND_DB);
@@ -202,32 +127,8 @@ fn only_sigkill_and_sigterm_stop_the_service() {
 }
 
 #[test]
-fn a_refused_stop_or_kill_leaves_every_container_running() {
-    let shop = Shop::deployed(&format!(
-        "{APP_AND_DB}\n  agent: {{image: busybox, deploy: {{mode: global}}}}"
-    ));
-    let compose = shop.compose();
-    assert_fails_with(
-        compose.stop(&[], WaitOptions::default()),
-        "shop_agent is global or a job",
-    );
-    assert_fails_with(
-        compose.kill(&keys("agent"), &signal("KILL")),
-        "shop_agent is global or a job",
-    );
-    assert_eq!(
-        shop.take_changes(),
-        ["STOP shop_agent.1", "CONT shop_agent.1"]
-    );
-    shop.swarm().refusals.insert("/containers", 403);
-    assert_fails_with(compose.kill(&keys("db"), &signal("TERM")), "refused");
-    assert_eq!(shop.take_changes(), NOTHING);
-}
-
-#[test]
-fn a_container_that_outlasts_the_timeout_is_killed() {
+fn each_verb_is_one_request_that_carries_its_timeout() {
     let shop = Shop::deployed(APP_AND_DB);
-    shop.swarm().ignores_stops = true;
     let stop_timeout_seconds = Some(60);
     let wait = WaitOptions {
         stop_timeout_seconds,
@@ -237,44 +138,74 @@ fn a_container_that_outlasts_the_timeout_is_killed() {
         stop_timeout_seconds,
         ..DownOptions::default()
     };
-    let began = now();
-    shop.compose().restart(&keys("app"), wait).unwrap();
-    assert!(now() - began > Duration::from_secs(60));
-    assert_eq!(shop.take_changes(), ["restart shop_app", "KILL shop_app.1"]);
-    shop.compose().stop(&keys("app"), wait).unwrap();
-    assert_eq!(shop.take_changes(), ["stop shop_app", "KILL shop_app.2"]);
-    shop.compose().down(&keys("db"), &down).unwrap();
-    assert_eq!(shop.take_changes(), ["remove shop_db", "KILL shop_db.1"]);
-}
-
-#[test]
-fn the_wait_for_a_service_that_does_not_start_ends_with_its_reason() {
-    let wait = WaitOptions {
-        timeout: Some(Duration::from_secs(300)),
-        ..WaitOptions::default()
-    };
-    for (phase, expected) in [
-        (ServicePhase::Crashing, "shop_db does not run: it is stuck"),
-        (ServicePhase::Blocked, "shop_db does not run: it is stuck"),
-        (ServicePhase::Starting, "not ready within --wait-timeout"),
-    ] {
-        let shop = Shop::deployed(APP_AND_DB);
-        shop.swarm().stuck.insert("shop_db".to_owned(), phase);
-        assert_fails_with(shop.compose().start(&[], wait), expected);
+    let compose = shop.compose();
+    let verbs: [&dyn Fn() -> CliResult; 3] = [
+        &|| compose.restart(&[], wait),
+        &|| compose.stop(&[], wait),
+        &|| compose.down(&[], &down),
+    ];
+    for verb in verbs {
+        let first = shop.node.requests().len();
+        verb().unwrap();
+        let mut changes = shop.node.requests().split_off(first);
+        changes.retain(|request| request.method != "GET" && !request.path.ends_with("/status"));
+        assert_eq!(changes.len(), 1);
+        let order = std::mem::take(&mut shop.swarm().last_request).order;
+        assert_eq!(order.services.len(), 2);
+        assert_eq!(order.stop.timeout_seconds, Some(60));
     }
 }
 
 #[test]
-fn a_failed_restart_says_whether_the_former_container_runs() {
-    for (ignores_stops, expected) in [
-        (true, "shop_db still runs its former container"),
-        (false, "shop_db does not run"),
+fn a_fleet_that_lacks_the_operations_is_refused_before_any_change() {
+    let shop = Shop::deployed(APP_AND_DB);
+    shop.write(
+        "compose.yaml",
+        "services: {db: {image: busybox, command: other}}",
+    );
+    shop.swarm()
+        .refusals
+        .insert("/skep/v1/stacks/any/status", 404);
+    let compose = shop.compose();
+    assert_fails_with(compose.up(&[], &UpOptions::default()), "skep swarm upgrade");
+    for (_, verb) in STOPPING_VERBS {
+        assert_fails_with(verb(&compose, &[]), "skep swarm upgrade");
+    }
+    assert_eq!(shop.take_changes(), NOTHING);
+}
+
+#[test]
+fn a_restart_sends_the_secrets_of_its_services() {
+    let shop = Shop::new(
+        "services: {db: {image: busybox, secrets: [key]}, web: {image: busybox}}
+secrets: {key: {file: key}}",
+    );
+    shop.write("key", "leaked");
+    shop.deploy();
+    shop.write("key", "new");
+    for (service, expected) in [("db", vec!["bmV3"]), ("web", Vec::new())] {
+        shop.compose()
+            .restart(&keys(service), WaitOptions::default())
+            .unwrap();
+        let sent = shop.swarm().last_request.secrets.clone();
+        let sent: Vec<String> = sent.into_iter().filter_map(|secret| secret.data).collect();
+        assert_eq!(sent, expected);
+    }
+}
+
+#[test]
+fn the_wait_for_a_service_that_does_not_start_ends_with_its_reason() {
+    for (seconds, expected) in [
+        (3_000, "it is stuck"),
+        (300, "not ready within --wait-timeout"),
     ] {
+        let wait = WaitOptions {
+            timeout: Some(Duration::from_secs(seconds)),
+            ..WaitOptions::default()
+        };
         let shop = Shop::deployed(APP_AND_DB);
-        shop.swarm().ignores_stops = ignores_stops;
         let phase = ServicePhase::Blocked;
         shop.swarm().stuck.insert("shop_db".to_owned(), phase);
-        let restarted = shop.compose().restart(&keys("db"), WaitOptions::default());
-        assert_fails_with(restarted, expected);
+        assert_fails_with(shop.compose().start(&[], wait), expected);
     }
 }

@@ -5,15 +5,16 @@ use skep_bundle::stack_file::StackFile;
 use skep_client::scripted::{Reply, Request, Script};
 use skep_images::Digest;
 use skep_images::bundle::Bundle;
+use skep_model::project::{OperationStatus, Patience, Receipt, StatusQuery};
 use skep_model::stack::{
     RevisionStatus, ServiceAction, ServiceChange, ServicePhase, ServiceProgress, StackHistory,
     StackReport, StackRevision,
 };
 use skep_model::{HELD_LABEL, ServiceSpec, WallTime};
-use skep_types::bundle::{DeployEvent, DeployRequest, LatestLoad, Step};
+use skep_types::bundle::{DeployEvent, DeployRequest, LatestLoad, ProjectDeploy, Step};
 use skep_types::container::WrittenFile;
 use skep_types::service::Service;
-use skep_types::stack::Stack;
+use skep_types::stack::{Operate, Stack};
 use skep_types::state::TaskState;
 use skep_types::task::{ContainerStatus, Task};
 use skep_types::volume::Location;
@@ -27,9 +28,6 @@ pub(super) struct Swarm {
     pub(super) tasks: Vec<Task>,
     pub(super) volumes: Vec<Location>,
     pub(super) is_pi2_down: bool,
-    pub(super) loses_pi2_at_next_stop: bool,
-    /// A container stops only at SIGKILL.
-    pub(super) ignores_stops: bool,
     /// The phases of the services whose tasks do not start.
     pub(super) stuck: BTreeMap<String, ServicePhase>,
     /// A request whose path starts with one of these gets that status.
@@ -38,6 +36,8 @@ pub(super) struct Swarm {
     pub(super) history: Option<StackHistory>,
     /// The last deploy has asked for a rollback if it fails.
     pub(super) rolls_back: bool,
+    /// The body of the last verb that deploys no files.
+    pub(super) last_request: Operate,
     /// What the client has changed, in order.
     pub(super) changes: Vec<String>,
     /// The archives that the client has copied into containers.
@@ -56,6 +56,7 @@ impl Script for Swarm {
         let path: Vec<&str> = request.path.split('/').skip(1).collect();
         match (request.method.as_str(), path.as_slice()) {
             ("GET", ["nodes"]) => Reply::json(&[node("pi1", false), node("pi2", self.is_pi2_down)]),
+            ("GET", ["version"]) => Reply::json(&json!({"Platform": {"Name": "skep"}})),
             ("GET", ["info"]) => Reply::json(&json!({"Swarm": {"NodeID": "pi1"}})),
             ("GET", ["services"]) => Reply::json(&self.services.values().collect::<Vec<_>>()),
             ("GET", ["services", name]) => Reply::json(&self.services[*name]),
@@ -88,9 +89,19 @@ impl Script for Swarm {
                 Reply::json(&json!({"Files": files}))
             }
             ("HEAD", ["containers", _, "archive"]) => Reply::error(404, "no such file"),
-            ("GET", ["networks"]) => {
-                Reply::json(&json!([{"Name": "shop_default", "Id": "shop_default"}]))
+            ("POST", ["skep", "v1", "stacks", _, "status"]) => {
+                Reply::json(&self.status(&request.json()))
             }
+            (
+                "POST",
+                [
+                    "skep",
+                    "v1",
+                    "stacks",
+                    "shop",
+                    verb @ ("start" | "stop" | "restart" | "scale" | "kill" | "down"),
+                ],
+            ) => Reply::json(&self.operate(verb, request.json())),
             ("GET", ["skep", "v1", "stacks", "shop"]) => Reply::json(&self.stack()),
             ("GET", ["skep", "v1", "volumes"]) => Reply::json(&self.volumes),
             ("GET", ["secrets" | "configs"] | ["containers", _, "top"] | ["skep", "v1", _])
@@ -201,13 +212,8 @@ impl Swarm {
             stack.history.clone_from(history);
         }
         for name in self.services.keys() {
-            let is_stopping = self.tasks.iter().any(|task| {
-                task.service_id == *name
-                    && task.desired_state == TaskState::Shutdown
-                    && task.status.state == TaskState::Running
-            });
             let mut progress = ServiceProgress {
-                is_settled: !is_stopping || self.is_pi2_down,
+                is_settled: true,
                 ..ServiceProgress::default()
             };
             if let Some(phase) = self.stuck.get(name) {
@@ -220,33 +226,77 @@ impl Swarm {
         stack
     }
 
+    fn status(&self, query: &StatusQuery) -> OperationStatus {
+        let mut services = query.receipt.services.iter();
+        let is_stuck =
+            !query.receipt.verb.stops() && services.any(|name| self.stuck.contains_key(name));
+        OperationStatus {
+            is_done: !is_stuck,
+            patience: is_stuck.then(|| Patience {
+                milliseconds: 600_000,
+                failure: "it is stuck".to_owned(),
+            }),
+            ..OperationStatus::default()
+        }
+    }
+
+    fn has_exited(&self, service: &str) -> bool {
+        let mut tasks = self.tasks.iter().filter(|task| task.service_id == service);
+        tasks.all(|task| task.status.state.is_terminal())
+    }
+
+    fn operate(&mut self, verb: &str, request: Operate) -> StackReport {
+        let order = request.order.clone();
+        self.last_request = request;
+        for name in order.services.iter().filter(|_| !order.is_dry_run) {
+            let mut spec = self.services[name].spec.clone();
+            for edit in order.edits.iter().filter(|edit| edit.service == *name) {
+                let mut mounts = spec.task_template.container_spec.mounts.iter_mut();
+                let mount = mounts.find(|mount| mount.target == edit.target).unwrap();
+                mount.set_project_image(edit.image.as_deref());
+            }
+            match verb {
+                "stop" | "kill" => spec.stop(),
+                "down" => {
+                    self.services.remove(name);
+                    self.stop_tasks(name);
+                    self.changes.push(format!("remove {name}"));
+                    continue;
+                }
+                _ => spec.start(),
+            }
+            if let Some(replicas) = order.replicas.get(name) {
+                spec.set_replicas(*replicas);
+            }
+            let starts = verb == "restart" || verb == "start" && self.has_exited(name);
+            if starts || spec != self.services[name].spec {
+                self.changes.push(format!("{verb} {name}"));
+                self.apply(spec);
+            }
+        }
+        if order.removes_all && self.services.is_empty() {
+            self.changes.push("remove network shop_default".to_owned());
+        }
+        StackReport {
+            receipt: Some(Receipt {
+                verb: serde_json::from_value(json!(verb)).unwrap(),
+                services: order.services,
+                ..Receipt::default()
+            }),
+            ..StackReport::default()
+        }
+    }
+
     /// Performs a request, and describes it.
     fn change(&mut self, request: &Request, path: &[&str]) -> String {
         match (request.method.as_str(), path) {
             ("POST", ["services", name, "update"]) => {
-                let new: ServiceSpec = request.json();
-                let old = &self.services[*name].spec;
-                let verb = if new.stopped_replicas().is_some() {
-                    "stop"
-                } else if old.stopped_replicas().is_some() {
-                    "start"
-                } else if new.task_template.force_update != old.task_template.force_update {
-                    "restart"
-                } else {
-                    "update"
-                };
-                self.apply(new);
-                format!("{verb} {name}")
-            }
-            ("DELETE", ["services", name]) => {
-                self.services.remove(*name);
-                self.stop_tasks(name);
-                format!("remove {name}")
+                self.apply(request.json());
+                format!("update {name}")
             }
             ("DELETE", ["images", name]) => {
                 format!("remove image {name} on {}", request.node.as_ref().unwrap())
             }
-            ("DELETE", ["networks", name]) => format!("remove network {name}"),
             ("POST", ["skep", "v1", "volumes", name, "remove"]) => {
                 format!(
                     "remove volume {name} on {}",
@@ -254,12 +304,7 @@ impl Swarm {
                 )
             }
             ("POST", ["containers", id, "kill"]) => {
-                let signal = request.parameter("signal").unwrap();
-                if signal == "KILL" {
-                    let task = self.tasks.iter_mut().find(|task| task.id == *id).unwrap();
-                    task.status.state = TaskState::Shutdown;
-                }
-                format!("{signal} {id}")
+                format!("{} {id}", request.parameter("signal").unwrap())
             }
             ("POST", ["skep", "v1", "containers", _, "fetched-files"]) => {
                 format!("record {} fetched", request.json::<Vec<Value>>().len())
@@ -275,8 +320,7 @@ impl Swarm {
     }
 
     fn stop_tasks(&mut self, service: &str) {
-        self.is_pi2_down |= self.loses_pi2_at_next_stop;
-        let obeys = !self.ignores_stops && !self.is_pi2_down;
+        let obeys = !self.is_pi2_down;
         for task in self.tasks_of(service) {
             task.desired_state = TaskState::Shutdown;
             if obeys && !task.status.state.is_terminal() {
@@ -317,7 +361,7 @@ impl Swarm {
     fn deploy(&mut self, body: &[u8]) -> Reply {
         let newline = body.iter().position(|byte| *byte == b'\n').unwrap();
         let request: DeployRequest = serde_json::from_slice(&body[..newline]).unwrap();
-        let Some(services) = request.project.map(|project| project.services) else {
+        let Some(ProjectDeploy { services, up, .. }) = request.project else {
             if request.until == Step::Checked {
                 return Reply::json(&DeployEvent::Missing(BTreeMap::new()));
             }
@@ -325,7 +369,13 @@ impl Swarm {
             return Reply::json(&DeployEvent::Loaded);
         };
         let is_plan = request.until == Step::Checked;
-        let mut report = StackReport::default();
+        let mut report = StackReport {
+            receipt: Some(Receipt {
+                services: services.clone(),
+                ..Receipt::default()
+            }),
+            ..StackReport::default()
+        };
         let stack_file = stack_file_in(&body[newline + 1..]);
         self.rolls_back = stack_file.settings.rollback_on_failure;
         let mut specs = stack_file.specs("shop").unwrap().services;
@@ -336,6 +386,14 @@ impl Swarm {
             }
             let action = match self.services.get(&spec.name) {
                 None => ServiceAction::Create,
+                Some(_)
+                    if up
+                        .as_ref()
+                        .is_some_and(|up| up.recreated.contains(&spec.name)) =>
+                {
+                    ServiceAction::Recreate
+                }
+                Some(_) if up.is_some() && self.has_exited(&spec.name) => ServiceAction::Start,
                 Some(old)
                     if old.spec.mode == spec.mode
                         && old.spec.task_template.container_spec
@@ -344,7 +402,7 @@ impl Swarm {
                     ServiceAction::Keep
                 }
                 Some(old)
-                    if old.spec.stopped_replicas().is_some()
+                    if old.spec.is_stopped()
                         && old.spec.task_template.container_spec
                             == spec.task_template.container_spec =>
                 {

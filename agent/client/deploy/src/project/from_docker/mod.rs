@@ -59,13 +59,13 @@ impl Move {
         obstacles: &mut Obstacles,
     ) -> CliResult<Self> {
         let client = &target.client;
-        let missing_networks = networks::missing(project, target, services, obstacles)?;
+        let missing_networks = networks::missing(project, target, services)?;
         let mut idle = specs(project, &target.stack)?;
         // Docker may have taken the data over while a service was stopped.
         idle.retain(|spec| {
             let deployed = target.service(&spec.name);
             services.contains(&spec.name)
-                && deployed.is_none_or(|service| service.spec.stopped_replicas().is_some())
+                && deployed.is_none_or(|service| service.spec.is_stopped())
         });
         if idle.is_empty() && missing_networks.is_empty() {
             return Ok(Self::default());
@@ -138,7 +138,7 @@ impl Move {
         }
         for (key, service) in &mut stack.services {
             let deployed = target.service(&full_name(&target.stack, key));
-            if deployed.is_none_or(|service| service.spec.stopped_replicas().is_some()) {
+            if deployed.is_none_or(|service| service.spec.is_stopped()) {
                 let is_taken = |port: u64| {
                     self.taken_ports
                         .iter()

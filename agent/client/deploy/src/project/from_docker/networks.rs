@@ -6,6 +6,7 @@ use crate::project::target::Target;
 use skep_bundle::specs;
 use skep_client::Client;
 use skep_console::exit::{CliResult, Exit};
+use skep_model::stack::missing_network;
 use skep_model::{ENCRYPTED_OPTION, MTU_OPTION, NetworkSpec};
 use skep_project::Project;
 use skep_types::network::Network;
@@ -63,7 +64,6 @@ pub(super) fn missing(
     project: &Project,
     target: &Target,
     services: &BTreeSet<String>,
-    obstacles: &mut Obstacles,
 ) -> CliResult<Vec<String>> {
     let all = project.loaded.specs(&target.stack);
     let mut selected = all.map_err(|problem| problem.to_string())?;
@@ -71,16 +71,13 @@ pub(super) fn missing(
     let mut missing = Vec::new();
     for name in specs::external_networks(&selected).collect::<BTreeSet<_>>() {
         match target.client.inspect_network(name) {
-            Ok(network) => check(name, Some(&network.scope), obstacles),
+            // The leader refuses one that is no overlay.
+            Ok(_) => {}
             Err(error) if error.is_not_found() => missing.push(name.clone()),
             Err(error) => return Err(error.into()),
         }
     }
     Ok(missing)
-}
-
-fn check(name: &str, scope: Option<&str>, obstacles: &mut Obstacles) {
-    obstacles.add_failure(specs::check_external_network(name, scope).map_err(Exit::from));
 }
 
 /// Prefers the network of the first of the `sources`.
@@ -105,7 +102,7 @@ pub(super) fn choose(
                 network.driver,
                 remedy(network)
             )),
-            None => check(name, None, obstacles),
+            None => obstacles.add(&missing_network(name)),
         }
     }
     copies

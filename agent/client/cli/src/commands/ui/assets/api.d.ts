@@ -394,7 +394,7 @@ export interface StackTimeline {
 export interface TimelineEntry {
   /** What `skep compose rollback` takes. That of a release is its revision's number. */
   name: string;
-  kind: "release" | "point" | "backup" | "failover" | "kept" | "other";
+  kind: "release" | "change" | "point" | "backup" | "failover" | "kept" | "other";
   time: number;
   description: string;
   /** How to get at its data. May be empty. */

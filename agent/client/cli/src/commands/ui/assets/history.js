@@ -15,7 +15,7 @@ const REFRESH_MS = 60_000;
 /** The restore points and backups shown at first. A schedule makes many, which would bury the rest. */
 const ROUTINE_FIRST = 4;
 const TONES = /** @type {const} */ ({ deploying: "busy", deployed: "ok", failed: "problem", interrupted: "idle" });
-const TITLES = { release: "Revision", point: "Restore point", backup: "Backup", failover: "Failover", kept: "Kept files", other: "Entry" };
+const TITLES = { release: "Earlier release", change: "Change", point: "Restore point", backup: "Backup", failover: "Failover", kept: "Kept files", other: "Entry" };
 
 /** @param {string} stack */
 export function createHistoryCard(stack) {
@@ -40,7 +40,8 @@ export function createHistoryCard(stack) {
       const { time } = entries.find(({ kind, name }) => kind === "release" && name === String(revision.number)) ?? revision;
       return { time, row: revisionRow(stack, { ...revision, time }) };
     });
-    const others = entries.filter((entry) => entry.kind !== "release" && !hidden.has(entry));
+    const isListed = (/** @type {TimelineEntry} */ { kind, name }) => kind === "release" && !name.startsWith("change-");
+    const others = entries.filter((entry) => !isListed(entry) && !hidden.has(entry));
     const rows = [...releases, ...others.map((entry) => ({ time: entry.time, row: entryRow(entry) }))];
     rows.sort((a, b) => b.time - a.time);
     return h("div.history", {}, card("History", timelineLink(stack),
