@@ -17,7 +17,7 @@ const first = { events: [swarm], logs: [...lines(50, 100), ...lines(0, 50)], fin
 const server = await serve(first);
 
 const trouble = (Kind, ObjectType, ObjectID, Summary) => ({
-  health: { conditions: [{ Kind, Severity: "warning", ObjectType, ObjectID, ObjectName: "", Summary, Remedy: "" }], note: "" },
+  health: { conditions: [{ Kind, Severity: "warning", ObjectType, ObjectID, ObjectName: "", Summary, Remedy: "" }], effects: [], note: "" },
 });
 
 /** Sends an update, waits for `shown`, and returns the number of changes to the document. */
@@ -67,11 +67,11 @@ async function onlyConditionsAreTrouble(page) {
   await assertMarkupIsText(page, ".conditions");
   await page.goto(`${server.url}#/services`);
   assert.match(await page.locator(".service").first().textContent(), /stack3_web14.*Crash loop/);
-  server.send("events", { health: { conditions: null, note: "It is too old." } });
+  server.send("events", { health: { conditions: null, effects: [], note: "It is too old." } });
   await see(page, ".banner", "Trouble is not shown. It is too old.");
   await page.goBack();
   await see(page, ".summary", "Services in trouble– of 20");
-  server.send("events", { health: { conditions: [], partial: true, note: "" } });
+  server.send("events", { health: { conditions: [], effects: [], partial: true, note: "" } });
   await see(page, ".summary", "Boards in trouble0 of 500Services in trouble– of 20");
   server.send("events", swarm);
 }

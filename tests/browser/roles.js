@@ -46,7 +46,7 @@ async function aStackIsMeasuredAndItsChangesNameNoVariable(page) {
   await page.getByRole("navigation").getByRole("link", { name: "Services" }).click();
   await page.getByRole("link", { name: "History" }).click();
   await see(page, ".changes", "shop_idle changed: environment changed");
-  assert.equal((await page.evaluate(async () => (await fetch("api/stacks/shop/timeline")).json())).entries.length, 2);
+  assert.equal((await page.evaluate(async () => (await fetch("api/stacks/shop/timeline")).json())).entries.length, 4);
   await see(page, ".usage tr", /shop_idle\d+\.\d%/);
   assert.doesNotMatch(await page.textContent("main"), /TOKEN|hunter2/);
   assert.deepEqual(await actions(page), []);

@@ -29,7 +29,7 @@ export function generate(nodeCount, serviceCount, replicas) {
     upToDate: true, since: Date.now() - 5_400_000,
   }));
   const swarm = { state: "ok", message: "", host: "ssh://pi0", readOnly: null };
-  return { reset: true, swarm, health: { conditions: [], note: "", role: null }, nodes, services, tasks };
+  return { reset: true, swarm, health: { conditions: [], effects: [], note: "", role: null }, nodes, services, tasks };
 }
 
 /** Serves the page on loopback. `first` holds the messages with which each kind of stream starts, and the queries' answers, by the last part or two of the path. */

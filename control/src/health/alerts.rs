@@ -64,17 +64,29 @@ pub struct Notifier {
     gone: BTreeMap<Key, Millis>,
     /// The conditions that would fire if they were not effects. The history has them all the same.
     effects: BTreeMap<Key, Condition>,
+    /// This node's name, if the fleet lacked a leader only as far as this node could tell.
+    cut_off: Option<String>,
+}
+
+/// The beginning or the end of a condition, as the fleet's history has it.
+#[derive(Debug)]
+pub struct Transition {
+    pub kind: String,
+    pub object_name: String,
+    pub summary: String,
+    /// For how many milliseconds a condition that begins has held. `None` at its end.
+    pub age_ms: Option<u64>,
 }
 
 impl Notifier {
-    /// Follows an assessment. Returns the conditions that began (true), or ended.
+    /// Follows an assessment. Returns the conditions that began or ended.
     pub fn advance(
         &mut self,
         now: Millis,
         wall: WallTime,
         view: View<'_>,
         monitor: &Monitor,
-    ) -> Vec<(Condition, bool)> {
+    ) -> Vec<Transition> {
         self.follow(view);
         // A leader that is cut off sees every other node down, and none of that need be true.
         let (ended, mut began) = if self.role == Role::Leader && self.outbox.is_quiet(now) {
@@ -98,7 +110,26 @@ impl Notifier {
                 .for_each(|it| it.is_sent = true);
         }
         self.outbox.follow(&self.ledger);
-        changes
+        let transition = |(condition, began): (Condition, bool)| {
+            if began && condition.kind == Kind::NoQuorum {
+                let own = view.node_id().and_then(|id| view.state().node(id));
+                let own = own.filter(|_| monitor.isolation == Some(nodes::Isolation::CutOff));
+                self.cut_off = own.map(|node| node.display_name().to_owned());
+            }
+            let age_ms = began.then(|| monitor.age_ms(now, &condition));
+            // The history is the whole fleet's, and the other boards may have had a leader all along.
+            let (kind, object_name) = match &self.cut_off {
+                Some(own) if condition.kind == Kind::NoQuorum => ("CutOff".into(), own.clone()),
+                _ => (condition.kind.to_string(), condition.object_name),
+            };
+            Transition {
+                kind,
+                object_name,
+                summary: condition.summary,
+                age_ms,
+            }
+        };
+        changes.into_iter().map(transition).collect()
     }
 
     /// Adopts the settings, and takes over or gives up the stored alerts.
@@ -119,6 +150,10 @@ impl Notifier {
             };
         }
         self.is_alone = nodes::hears_nobody(view);
+        // Another leader records the ends of these effects.
+        if view.leader.is_some() && !view.is_leader() {
+            self.effects.retain(|key, _| !key.0.needs_leader());
+        }
         let generation = self.settings.generation;
         let ledger = &mut self.ledger;
         let stored = &self.stored;
@@ -175,9 +210,10 @@ impl Notifier {
 
     /// Returns the effects that began (true) or ended.
     fn follow_effects(&mut self, now: Millis, monitor: &Monitor) -> Vec<(Condition, bool)> {
-        let ended = self
-            .effects
-            .extract_if(.., |key, _| !monitor.tracked.contains_key(key));
+        // An effect that this manager can no longer judge has not ended for that.
+        let is_judged = |kind: Kind| self.role == Role::Leader || !kind.needs_leader();
+        let has_ended = |key: &Key| is_judged(key.0) && !monitor.tracked.contains_key(key);
+        let ended = self.effects.extract_if(.., |key, _| has_ended(key));
         let mut changes: Vec<_> = ended.map(|(_, condition)| (condition, false)).collect();
         if self.role == Role::Follower || self.role == Role::Leader && self.outbox.is_quiet(now) {
             return changes;

@@ -1,4 +1,5 @@
-//! Decides which condition is an *effect* of another, its *cause*. Only the cause is an alert.
+//! Decides which condition is an *effect* of another, its *cause*. Only the cause is an alert,
+//! and an entry of the lists that an owner reads.
 //!
 //! Invariant: an effect is held back only by a critical condition that it can follow from, and that
 //! began at about the same time. So a board that has been dead for a week hides nothing new.
@@ -10,8 +11,8 @@ use std::collections::BTreeSet;
 const EFFECT_DELAY_MS_MAX: u64 = 300_000;
 /// Time for an effect to end after its cause has, in ms: a task starts, and a replica catches up.
 const RECOVERY_MS: u64 = 60_000;
-/// The longest chain: the quorum, a node, a service and its image.
-const CHAIN_MAX: usize = 4;
+/// Ends a chain of causes, which the dependencies of services can make long.
+const CHAIN_MAX: usize = 8;
 
 /// Returns the conditions by which a node fails its tasks and its copies.
 pub(super) fn failures_of(node: &NodeId) -> [Key; 4] {
@@ -66,7 +67,10 @@ impl Monitor {
     /// Names the objects of a condition's effects, the worst first.
     pub(super) fn describe_effects(&self, cause: &Tracked) -> String {
         let follows = |effect: &&Tracked| {
+            let is_own_object =
+                effect.finding.condition.object_id == cause.finding.condition.object_id;
             effect.is_present
+                && !is_own_object
                 && self
                     .cause_of(effect)
                     .is_some_and(|found| std::ptr::eq(found, cause))

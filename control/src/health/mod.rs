@@ -34,7 +34,7 @@ mod settings;
 mod storage;
 mod updates;
 
-pub use alerts::{Notifier, Role};
+pub use alerts::{Notifier, Role, Transition};
 pub use credentials::FoundCredential;
 pub use handover::SentAlerts;
 pub use message::Message;
@@ -164,6 +164,7 @@ pub struct Monitor {
     /// The result for each image of packed files that this node has searched.
     credentials: BTreeMap<String, Vec<FoundCredential>>,
     wall: Option<WallTime>,
+    isolation: Option<nodes::Isolation>,
 }
 
 impl Monitor {
@@ -179,7 +180,14 @@ impl Monitor {
             return;
         }
         self.rollouts.update(view);
-        let mut findings = nodes::find(view, &self.rollouts);
+        let was_down = |node: &NodeId| {
+            let tracked = self.tracked.get(&(Kind::NodeDown, node.to_string()));
+            tracked.is_some_and(|it| it.is_listed)
+        };
+        self.isolation = nodes::Isolation::of(view, self.isolation, was_down);
+        let is_cut_off = self.isolation == Some(nodes::Isolation::CutOff);
+        let is_judged = |node: &NodeId| !is_cut_off || was_down(node);
+        let mut findings = nodes::find(view, &self.rollouts, is_judged);
         let stored = view.state().record::<Ledger>("").unwrap_or_default();
         if view.is_leader() {
             let earlier = |key: &Key| {
@@ -233,16 +241,35 @@ impl Monitor {
         self.note_explanations(now);
     }
 
-    /// Returns the conditions that the last assessment found, worst first.
+    /// Returns the conditions that the last assessment found and that no other explains, worst first.
+    /// Each names the objects of its effects.
     pub fn conditions(&self) -> Vec<Condition> {
-        self.listed()
-            .into_iter()
-            .map(|it| it.finding.condition.clone())
-            .collect()
+        let causes = self.listed().into_iter();
+        let with_effects = |cause: &Tracked| {
+            let mut condition = cause.finding.condition.clone();
+            let effects = self.describe_effects(cause);
+            if !effects.is_empty() {
+                condition.summary += &format!(". It affects {effects}");
+            }
+            condition
+        };
+        let causes = causes.filter(|it| !self.is_effect(it));
+        causes.map(with_effects).collect()
+    }
+
+    /// Returns the conditions that one of [`Self::conditions`] explains, worst first.
+    pub fn effects(&self) -> Vec<Condition> {
+        let effects = self.listed().into_iter().filter(|it| self.is_effect(it));
+        effects.map(|it| it.finding.condition.clone()).collect()
+    }
+
+    /// A cause that is too young to be listed hides nothing.
+    fn is_effect(&self, tracked: &Tracked) -> bool {
+        self.cause_of(tracked).is_some_and(|cause| cause.is_listed)
     }
 
     /// Returns for how many milliseconds a condition has held, which is longer than it was listed.
-    pub fn age_ms(&self, now: Millis, condition: &Condition) -> u64 {
+    fn age_ms(&self, now: Millis, condition: &Condition) -> u64 {
         let tracked = self.tracked.get(&condition.key());
         tracked.map_or(0, |tracked| now.since(tracked.since))
     }

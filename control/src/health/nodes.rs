@@ -15,15 +15,48 @@ const BOOT_MS: u64 = 60_000;
 /// Time for a majority to elect a leader, in ms.
 const ELECTION_MS: u64 = 10_000;
 
-pub(super) fn find(view: View<'_>, rollouts: &Rollouts) -> Vec<Finding> {
+/// Why a manager has no leader, and hears no other node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Isolation {
+    /// The others fell silent together, so its own cable is a likelier cause than the death of them all.
+    CutOff,
+    /// The others went down one after another.
+    LastStanding,
+}
+
+impl Isolation {
+    /// The moment at which the isolation began decides, so `before` holds while it lasts.
+    pub(super) fn of(
+        view: View<'_>,
+        before: Option<Self>,
+        was_down: impl Fn(&NodeId) -> bool,
+    ) -> Option<Self> {
+        if view.leader.is_some() || !hears_nobody(view) {
+            return None;
+        }
+        let others = view.state().nodes();
+        let others = others.filter(|node| Some(&node.id) != view.node_id());
+        let (earlier, latest): (Vec<_>, Vec<_>) = others.partition(|node| was_down(&node.id));
+        before.or(Some(if earlier.is_empty() || latest.len() > 1 {
+            Self::CutOff
+        } else {
+            Self::LastStanding
+        }))
+    }
+}
+
+/// `is_judged` says whether a node's silence means that the node is down.
+pub(super) fn find(
+    view: View<'_>,
+    rollouts: &Rollouts,
+    is_judged: impl Fn(&NodeId) -> bool,
+) -> Vec<Finding> {
     let stranded = storage::stranded_data(view);
     let mut all = Vec::from_iter(quorum(view));
-    // Its own cable is a likelier cause than the death of all others.
-    let is_cut_off = view.leader.is_none() && hears_nobody(view);
     for node in view.state().nodes() {
         let object = Object::new(ObjectType::Node, node.id.as_str(), node.display_name());
         let data = stranded.get(&node.id);
-        all.extend(absence(view, node, object, data, rollouts).filter(|_| !is_cut_off));
+        all.extend(absence(view, node, object, data, rollouts).filter(|_| is_judged(&node.id)));
         all.extend(machine(view, node, object));
     }
     all.extend(addresses(view));

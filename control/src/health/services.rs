@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::stack::Evidence;
+use crate::state::dependencies;
 use skep_model::calendar::is_scheduled;
 use skep_model::constraint::Eligibility;
 use skep_model::data_restore::DataRestore;
@@ -14,6 +15,8 @@ use std::collections::BTreeSet;
 const START_MS: u64 = 60_000;
 /// Time for a task that has failed once to restart by the default policy, in ms.
 const RESTART_MS: u64 = 10_000;
+/// Time for a step to complete before the services that wait for it are missing, in ms.
+const STEP_MS: u64 = 1_800_000;
 
 /// `earlier` returns what this or the previous leader last found.
 pub(super) fn find(
@@ -24,11 +27,13 @@ pub(super) fn find(
 ) -> Vec<Finding> {
     let state = view.state();
     let is_waiting = |task: &&Assignment| {
-        task.is_live()
-            && !view
-                .observed
-                .get(&task.id)
-                .is_some_and(Observed::is_running)
+        let observed = view.observed.get(&task.id);
+        // A task's time to start begins when its step has ended.
+        let awaits_step = || {
+            let service = state.service(&task.service);
+            task.node.is_none() && service.is_some_and(|it| running_step(view, it).is_some())
+        };
+        task.is_live() && !observed.is_some_and(Observed::is_running) && !awaits_step()
     };
     let since = |task: &Assignment| {
         (
@@ -58,13 +63,18 @@ pub(super) fn find(
             service,
             object,
         };
-        all.extend(judge.update());
+        all.extend(
+            judge
+                .update()
+                .map(|it| it.explained_by(judge.failed_release())),
+        );
         let finding = if service.spec.mode.is_job() {
             judge.job(earlier)
         } else {
             judge
                 .unfinished_restore()
                 .or_else(|| judge.crash_loop(update.as_ref()))
+                .or_else(|| judge.long_step())
                 .or_else(|| judge.missing(waiting))
                 .or_else(|| judge.blocked_update())
         };
@@ -76,6 +86,36 @@ pub(super) fn find(
             .filter_map(|(name, history)| stack(view, name, &history)),
     );
     all
+}
+
+/// Returns the services that `service` waits for, directly or through others, with what it waits for.
+fn dependencies<'a>(
+    view: View<'a>,
+    service: &'a Service,
+) -> Vec<(&'a Service, skep_model::Condition)> {
+    let mut all = Vec::new();
+    let mut seen = BTreeSet::from([&service.id]);
+    let mut open = vec![service];
+    while let Some(next) = open.pop() {
+        for dependency in Dependency::all(&next.spec.labels).unwrap_or_default() {
+            if let Some(other) = dependencies::find(view.state(), next, &dependency.service) {
+                all.push((other, dependency.condition));
+                open.extend(seen.insert(&other.id).then_some(other));
+            }
+        }
+    }
+    all
+}
+
+/// Returns a step that `service` waits for, and that runs now.
+fn running_step<'a>(view: View<'a>, service: &'a Service) -> Option<&'a Service> {
+    let mut steps = dependencies(view, service).into_iter();
+    let step = steps.find(|(step, condition)| {
+        *condition == skep_model::Condition::Completed
+            && !is_scheduled(&step.spec.labels)
+            && view.counts(step).running > 0
+    });
+    step.map(|(step, _)| step)
 }
 
 fn stack(view: View<'_>, name: &str, history: &StackHistory) -> Option<Finding> {
@@ -113,6 +153,7 @@ fn stack(view: View<'_>, name: &str, history: &StackHistory) -> Option<Finding> 
     ))
 }
 
+#[derive(Clone, Copy)]
 struct Judge<'a> {
     now: Millis,
     view: View<'a>,
@@ -130,14 +171,62 @@ impl Judge<'_> {
         runs_once(&self.service.spec.labels, &self.service.spec.task_template)
     }
 
-    fn advice(&self) -> String {
-        format!(
-            "see `skep service ps {0}` and `skep service logs {0}`",
-            self.name()
-        )
+    /// Returns the service's name in its Compose project, and the start of the commands for that project.
+    fn in_project(&self) -> Option<(&str, String)> {
+        let names = ComposeNames::of(self.name(), &self.service.spec.labels)?;
+        Some((names.service, format!("skep compose -p {}", names.project)))
     }
 
-    /// Returns the paused update, and the failures of the nodes that the service's tasks need.
+    fn advice(&self) -> String {
+        match self.in_project() {
+            Some((key, compose)) => format!("see `{compose} ps -a` and `{compose} logs {key}`"),
+            None => format!(
+                "see `skep service ps {0}` and `skep service logs {0}`",
+                self.name()
+            ),
+        }
+    }
+
+    fn way_back(&self) -> String {
+        match self.in_project() {
+            Some((_, compose)) => format!("correct it, or run `{compose} rollback`"),
+            None => format!("correct it, or run `skep service rollback {}`", self.name()),
+        }
+    }
+
+    /// Returns the condition that the service's project has if its release has failed.
+    fn failed_release(&self) -> Option<Key> {
+        let project = self.service.spec.labels.get(STACK_LABEL)?;
+        Some((Kind::UpdateFailed, project.clone()))
+    }
+
+    /// Finds a service that has no container while its step runs. A step has no time limit, so only a
+    /// long wait is trouble.
+    fn long_step(&self) -> Option<Finding> {
+        let step = running_step(self.view, self.service)?;
+        let counts = self.view.counts(self.service);
+        let mut tasks = self.view.state().assignments_of(&self.service.id);
+        let is_placed = tasks.any(|task| task.is_live() && task.node.is_some());
+        (counts.desired > 0 && !is_placed).then(|| {
+            let summary = format!(
+                "{} waits for its step {}, which has run for over {} minutes",
+                self.name(),
+                step.spec.name,
+                STEP_MS / 60_000
+            );
+            let step = Judge {
+                service: step,
+                ..*self
+            };
+            let finding = self
+                .object
+                .warning(Kind::ReplicasMissing, summary, step.advice());
+            finding.after(STEP_MS)
+        })
+    }
+
+    /// Returns the failed release or update, and the failures of the nodes and the services that the
+    /// service's tasks wait for.
     fn possible_causes(&self) -> Vec<Key> {
         let state = self.view.state();
         let id = &self.service.id;
@@ -157,9 +246,15 @@ impl Judge<'_> {
             nodes.extend(eligible.map(|node| &node.id));
         }
         let failures = nodes.into_iter().flat_map(causes::failures_of);
-        failures
-            .chain([(Kind::UpdateFailed, id.to_string())])
-            .collect::<Vec<_>>()
+        let mut all: Vec<Key> = failures.chain(self.failed_release()).collect();
+        all.push((Kind::UpdateFailed, id.to_string()));
+        if stuck.iter().all(|task| task.node.is_none()) {
+            for (other, _) in dependencies(self.view, self.service) {
+                let kinds = [Kind::CrashLoop, Kind::ReplicasMissing, Kind::JobFailed];
+                all.extend(kinds.map(|kind| (kind, other.id.to_string())));
+            }
+        }
+        all
     }
 
     fn update(&self) -> Option<Finding> {
@@ -168,14 +263,18 @@ impl Judge<'_> {
         let state = self.service.update_state()?;
         let record = || self.view.state().record::<AutomaticRollback>(id.as_str());
         let (what, remedy) = match state {
-            UpdateState::Paused => (
-                "is paused",
-                format!("correct it, or run `skep service rollback {name}`"),
-            ),
+            UpdateState::Paused => ("is paused", self.way_back()),
             UpdateState::RollbackPaused => ("its rollback failed too", self.advice()),
             _ if state.is_rollback() && record()?.describes(self.service) => (
                 "was rolled back",
-                format!("correct it, or accept that with `skep service update --force {name}`"),
+                match self.in_project() {
+                    Some((key, compose)) => {
+                        format!("correct it, or accept that with `{compose} restart {key}`")
+                    }
+                    None => format!(
+                        "correct it, or accept that with `skep service update --force {name}`"
+                    ),
+                },
             ),
             _ => return None,
         };
@@ -215,7 +314,7 @@ impl Judge<'_> {
         let finding = self.object.warning(
             Kind::UpdateFailed,
             format!("the update of {name} waits: {}", reason(&refused.status)),
-            format!("correct it, or run `skep service rollback {name}`"),
+            self.way_back(),
         );
         Some(finding.after(self.start_ms()))
     }

@@ -38,7 +38,7 @@ use std::sync::Arc;
 pub struct ServiceCounts {
     pub running: u64,
     pub desired: u64,
-    /// Completed tasks of a job's current run.
+    /// Completed tasks of a job's current run, or a project's containers that have done their work.
     pub completed: u64,
 }
 

@@ -74,6 +74,8 @@ impl View<'_> {
         let mut counts = ServiceCounts::default();
         // The nodes of a global service, which have two live tasks during a handover.
         let mut live = BTreeSet::new();
+        // The slots of a project whose container has done its work, as a migration's. They lack nothing.
+        let mut done = BTreeSet::new();
         for assignment in self.state.assignments_of(&service.id) {
             if service.job.is_some() && assignment.revision != service.revision {
                 continue;
@@ -85,6 +87,13 @@ impl View<'_> {
             {
                 counts.completed += 1;
                 continue;
+            }
+            if assignment.is_live()
+                && has_completed
+                && observed.is_some_and(|observed| observed.is_exhausted)
+                && is_compose(&service.spec.labels)
+            {
+                done.insert(assignment.slot);
             }
             if !assignment.is_live() || self.is_on_down_node(assignment) {
                 continue;
@@ -107,8 +116,9 @@ impl View<'_> {
                     nodes.filter(|node| !self.state.assignments_on(node).any(is_own_task));
                 (live.len() + without_task.count()) as u64
             }
-            mode => mode.replicas(),
+            mode => mode.replicas().saturating_sub(done.len() as u64),
         };
+        counts.completed += done.len() as u64;
         counts
     }
 

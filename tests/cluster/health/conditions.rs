@@ -115,13 +115,14 @@ fn every_manager_names_each_broken_service_and_no_other() {
         },
     );
     cluster[0].power_off();
-    wait_for_list(
-        &cluster[1],
-        &[
-            "NoQuorum swarm",
-            &format!("NodeDown {}", cluster[0].hostname()),
-        ],
-    );
+    wait_for_list(&cluster[1], &["NoQuorum swarm"]);
+    until("it names the board that is down", || {
+        let effect = format!("It affects node {}", cluster[0].hostname());
+        skep(&cluster[1], "status")
+            .out
+            .contains(&effect)
+            .then_some(())
+    });
     assert!(skep(&cluster[1], "alert ls").err.contains("not judged"));
     assert!(!metrics(&cluster[1]).contains("replicas_running"));
     until("the history has the outage", || {

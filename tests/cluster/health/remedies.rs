@@ -186,6 +186,7 @@ fn lost_boards_are_cured_from_the_laptop() {
     within(TIMEOUT, "the rotation names the board", || {
         rotation.output().contains("waits for n2").then_some(())
     });
-    owner.cure("RotationStalled", &[]);
+    // The stalled rotation is only an effect.
+    owner.cure("NodeDown", &[]);
     owner.wait_for_end("KeysExposed");
 }

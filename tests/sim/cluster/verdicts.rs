@@ -73,9 +73,8 @@ impl Judge {
             let view = cluster.view_of(leader).unwrap();
             self.monitor
                 .assess(cluster.nodes[leader].clock(cluster.now), view, &[]);
-            let has_loop = self
-                .monitor
-                .conditions()
+            let has_loop = [self.monitor.conditions(), self.monitor.effects()]
+                .concat()
                 .iter()
                 .any(|condition| condition.kind == Kind::CrashLoop);
             assert!(may_fail || !has_loop, "{history:?}");

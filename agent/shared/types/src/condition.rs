@@ -17,8 +17,10 @@ pub const ALERT_TEST_PATH: &str = "/skep/v1/alerts/test";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Conditions {
-    /// Worst first.
+    /// One for each cause, worst first.
     pub conditions: Vec<Condition>,
+    /// What follows from those, and ends with them.
+    pub effects: Vec<Condition>,
     /// No leader has judged the services, volumes and images.
     pub is_partial: bool,
     /// The kinds that the judge looks for.
@@ -45,6 +47,11 @@ pub struct Receiver {
 }
 
 impl Conditions {
+    /// Returns the causes, and then their effects.
+    pub fn all(&self) -> impl Iterator<Item = &Condition> {
+        self.conditions.iter().chain(&self.effects)
+    }
+
     /// Returns true if the list would have the conditions of this kind.
     pub fn judges(&self, kind: Kind) -> bool {
         self.kinds.contains(&kind) && !(self.is_partial && kind.needs_leader())

@@ -3,6 +3,7 @@
 
 mod access;
 mod autolock;
+mod causes;
 mod compat;
 mod conditions;
 mod data_restore;

@@ -17,7 +17,7 @@ pub(super) fn check(findings: &mut Findings, client: &Client) {
             );
         }
     };
-    for it in &report.conditions {
+    for it in report.all() {
         let severity = match it.severity {
             condition::Severity::Critical => Severity::Problem,
             _ => Severity::Warning,

@@ -47,17 +47,17 @@ pub(crate) struct Findings {
 
 impl Findings {
     pub(super) fn has(&self, kind: Kind, id: &str) -> bool {
-        let mut conditions = self.judgement.conditions.iter();
+        let mut conditions = self.judgement.all();
         conditions.any(|condition| condition.kind == kind && condition.object_id == id)
     }
 
     pub(super) fn has_named(&self, kind: Kind, name: &str) -> bool {
-        let mut conditions = self.judgement.conditions.iter();
+        let mut conditions = self.judgement.all();
         conditions.any(|condition| condition.kind == kind && condition.object_name == name)
     }
 
     pub(super) fn has_any(&self, kind: Kind) -> bool {
-        let mut conditions = self.judgement.conditions.iter();
+        let mut conditions = self.judgement.all();
         conditions.any(|condition| condition.kind == kind)
     }
 

@@ -14,7 +14,6 @@ use skep_deploy::swarm::is_lone_node;
 use skep_deploy::urls::urls_of;
 use skep_remote::Session;
 use skep_types::node::{GossipStatus, Node};
-use skep_types::service::Service;
 use skep_types::state::{Availability, TaskState};
 use skep_types::task::Task;
 use std::collections::{BTreeMap, BTreeSet};
@@ -142,37 +141,6 @@ struct Application {
     urls: Vec<String>,
 }
 
-/// Counts, by the ID of each replicated service, the slots whose last task has completed. Such a slot,
-/// as of a migration, lacks nothing.
-fn count_completed_slots(
-    client: &Client,
-    services: &[Service],
-) -> CliResult<BTreeMap<String, u64>> {
-    let is_short = |service: &&Service| {
-        let counts = service.service_status.as_ref();
-        service.spec.mode.replicated.is_some()
-            && counts.is_some_and(|counts| counts.running_tasks < counts.desired_tasks)
-    };
-    let mut completed = BTreeMap::new();
-    if !services.iter().any(|service| is_short(&service)) {
-        return Ok(completed);
-    }
-    // A filter on the desired state `running` would omit the tasks that have ended.
-    let mut tasks = client.tasks(&Filters::default())?;
-    tasks.sort_by_key(|task| task.created_at);
-    let last_tasks: BTreeMap<_, _> = tasks
-        .iter()
-        .map(|task| ((task.service_id.as_str(), task.slot), task))
-        .collect();
-    for service in services.iter().filter(is_short) {
-        let id = service.id.as_str();
-        let own = last_tasks.range((id, 0)..=(id, u64::MAX));
-        let done = own.filter(|(_, task)| task.status.state == TaskState::Complete);
-        completed.insert(id.to_owned(), done.count() as u64);
-    }
-    Ok(completed)
-}
-
 fn print_applications(client: &Client, nodes: &[Node]) -> CliResult {
     let mut services = client.services_with_status(&Filters::default())?;
     if services.is_empty() {
@@ -190,7 +158,6 @@ fn print_applications(client: &Client, nodes: &[Node]) -> CliResult {
             .or_default()
             .push(task);
     }
-    let completed = count_completed_slots(client, &services)?;
     let hostnames = nodes
         .iter()
         .map(|node| (node.id.as_str(), &node.description.hostname));
@@ -204,16 +171,16 @@ fn print_applications(client: &Client, nodes: &[Node]) -> CliResult {
         let own = tasks
             .get(service.id.as_str())
             .map_or(&[][..], Vec::as_slice);
-        application.stopped += service.spec.stopped_replicas().unwrap_or_default();
+        if service.spec.is_stopped() {
+            application.stopped += service.spec.stopped_replicas().unwrap_or(1);
+        }
         if let Some(counts) = service
             .service_status
             .as_ref()
             .filter(|_| !service.spec.mode.is_job())
         {
             application.running += counts.running_tasks;
-            let completed = completed.get(service.id.as_str()).copied().unwrap_or(0);
-            let desired = counts.desired_tasks.saturating_sub(completed);
-            application.desired += desired.max(counts.running_tasks.min(counts.desired_tasks));
+            application.desired += counts.desired_tasks;
         }
         let running = own
             .iter()
@@ -264,6 +231,9 @@ pub(crate) fn print_trouble(client: &Client, nodes: &[Node], rows_max: usize) ->
     }
     if let more @ 1.. = body.conditions.len().saturating_sub(rows_max) {
         text += &format!("\nand {more} more: see `skep alert ls`");
+    }
+    if !body.effects.is_empty() {
+        text += "\n`skep doctor` says more about what is affected.";
     }
     for warning in body.warnings() {
         text += &format!("\nwarning: {warning}");

@@ -26,7 +26,7 @@ use skep_base::reactor::Timer;
 use skep_base::threads::{Task, spawn};
 use skep_control::engine::{Request, View};
 use skep_control::health::{
-    AgentFaults, AlertSettings, INTERVAL_MS, Kind, Monitor, Notifier, Sensors,
+    AgentFaults, AlertSettings, INTERVAL_MS, Kind, Monitor, Notifier, Sensors, Transition,
 };
 use skep_types::condition::Conditions;
 use std::sync::{Arc, Mutex};
@@ -120,6 +120,7 @@ pub(super) async fn report(health: &Arc<Health>, with_counts: bool) -> Result<Co
         let notifier = lock(&health.notifier);
         Ok(Conditions {
             conditions: monitor.conditions(),
+            effects: monitor.effects(),
             is_partial: !view.is_leader(),
             kinds: Kind::ALL.into(),
             webhook: health
@@ -147,28 +148,24 @@ async fn run(health: Arc<Health>) {
             let mut notifier = lock(&health.notifier);
             let now = clock::monotonic();
             let changes = notifier.advance(now, skep_executor::now(), view, monitor);
-            let with_age = |(condition, is_firing)| {
-                let age = Duration::from_millis(monitor.age_ms(now, &condition));
-                (condition, is_firing, age)
-            };
-            (
-                changes.into_iter().map(with_age).collect::<Vec<_>>(),
-                view.is_manager(),
-                notifier.sent_alerts().is_some(),
-            )
+            (changes, view.is_manager(), notifier.sent_alerts().is_some())
         });
         let (changes, is_manager, owes_ends) = assessed.await;
-        for (condition, is_firing, age) in changes {
-            health.history.record_condition(
-                &condition.kind.to_string(),
-                &condition.object_name,
-                &condition.summary,
-                is_firing.then_some(age),
-            );
-            if is_firing {
-                log::warn!("{}: {}", condition.kind, condition.summary)
+        for Transition {
+            kind,
+            object_name,
+            summary,
+            age_ms,
+        } in changes
+        {
+            let age = age_ms.map(Duration::from_millis);
+            health
+                .history
+                .record_condition(&kind, &object_name, &summary, age);
+            if age.is_some() {
+                log::warn!("{kind}: {summary}")
             } else {
-                log::info!("{} of {} has ended", condition.kind, condition.object_name)
+                log::info!("{kind} of {object_name} has ended")
             }
         }
         if !is_manager && !owes_ends {

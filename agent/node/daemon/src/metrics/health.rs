@@ -54,7 +54,7 @@ pub(super) fn register_machine(registry: &mut Registry, snapshot: &Snapshot) {
 }
 
 pub(super) fn register_swarm(registry: &mut Registry, report: &Conditions) {
-    let each = report.conditions.iter().map(|it| {
+    let each = report.all().map(|it| {
         let labels = [
             label("kind", &it.kind.to_string()),
             label("severity", it.severity.as_str()),
@@ -71,13 +71,7 @@ pub(super) fn register_swarm(registry: &mut Registry, report: &Conditions) {
         each.collect(),
     );
     let judged = Kind::ALL.into_iter().filter(|kind| report.judges(*kind));
-    let count = |kind| {
-        report
-            .conditions
-            .iter()
-            .filter(|it| it.kind == kind)
-            .count() as u64
-    };
+    let count = |kind| report.all().filter(|it| it.kind == kind).count() as u64;
     let counts = judged.map(|kind| (label("kind", &kind.to_string()), count(kind)));
     register_gauges(
         registry,

@@ -109,7 +109,7 @@ fn wait_for_rotation(client: &Client, is_quiet: bool) -> CliResult {
             return Ok(Some(()));
         }
         let report = client.conditions().if_answered().unwrap_or_default();
-        let mut conditions = report.conditions.iter();
+        let mut conditions = report.all();
         if let Some(stall) = conditions.find(|condition| condition.kind == Kind::RotationStalled)
             && last_warning != stall.summary
         {

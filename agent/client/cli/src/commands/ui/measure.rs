@@ -90,6 +90,7 @@ pub(super) async fn health(hub: Arc<Hub>) {
                     partial: all.is_partial,
                     role: all.key_role,
                     conditions: Some(all.conditions),
+                    effects: all.effects,
                 };
             }
             Err(error) if error.status.is_some() => state.health = unknown(reason(&error)),

@@ -64,6 +64,7 @@ pub(super) struct Swarm {
 #[derive(Clone, Default, PartialEq, Serialize)]
 pub(super) struct Health {
     pub(super) conditions: Option<Vec<Condition>>,
+    pub(super) effects: Vec<Condition>,
     pub(super) partial: bool,
     pub(super) note: String,
     pub(super) role: Option<Role>,
@@ -217,7 +218,9 @@ impl Service {
             running: counts.running_tasks,
             desired: counts.desired_tasks,
             completed: counts.completed_tasks,
-            stopped_replicas: spec.stopped_replicas(),
+            stopped_replicas: spec
+                .is_stopped()
+                .then(|| spec.stopped_replicas().unwrap_or(1)),
             ports: ports.collect(),
             links,
             mounts: mounts.iter().map(ServiceMount::from).collect(),

@@ -80,6 +80,8 @@ export interface Swarm {
 export interface Health {
   /** Worst first. Null until the node has told them. */
   conditions: Condition[] | null;
+  /** What follows from those conditions. */
+  effects: Condition[];
   /** No leader has judged the services. */
   partial: boolean;
   /** Why they are unknown or incomplete, or why alerts fail. May be empty. */

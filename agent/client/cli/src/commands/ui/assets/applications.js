@@ -62,10 +62,8 @@ function describe(href, services, tasks) {
       nodes.add(model.nodes.get(task.node)?.name ?? task.node);
     }
     if (isJob(service)) continue;
-    // A step that has completed lacks no task.
-    const completed = own.filter(({ state }) => state === "complete").length;
     running += service.running;
-    desired += Math.max(service.desired - completed, Math.min(service.running, service.desired));
+    desired += service.desired;
   }
   return {
     href,

@@ -8,7 +8,7 @@ export const model = {
   /** @type {Swarm} */
   swarm: { state: "connecting", message: "", host: "", readOnly: null },
   /** @type {Health} */
-  health: { conditions: null, partial: false, note: "", role: null },
+  health: { conditions: null, effects: [], partial: false, note: "", role: null },
   /** The conditions by the type and ID of their owner. @type {Map<string, Condition[]>} */
   troubles: new Map(),
   /** When the objects stopped being current, if this page saw it. @type {number | null} */
@@ -27,6 +27,11 @@ export const model = {
 const UPDATE_KINDS = new Set(["ImageOutdated", "UpdateStalled", "UpdateFailed"]);
 
 let draw = () => {};
+
+/** The causes, and then their effects. */
+export function allConditions() {
+  return [...model.health.conditions ?? [], ...model.health.effects];
+}
 let isDrawDue = false;
 
 /** @param {() => void} listener */
@@ -90,7 +95,7 @@ export function apply(update) {
   model.swarm = update.swarm ?? model.swarm;
   if (update.health) {
     model.health = update.health;
-    model.troubles = groupBy(update.health.conditions ?? [], (one) => ownerOf(one).join(" "));
+    model.troubles = groupBy(allConditions(), (one) => ownerOf(one).join(" "));
   }
   model.detail = update.detail ?? model.detail;
   model.link = "open";

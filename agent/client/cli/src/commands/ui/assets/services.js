@@ -65,8 +65,8 @@ export function serviceRows(services) {
  * @param {Service} service
  */
 export function taskCount(service) {
-  if (service.stoppedReplicas !== null) return `Starts with ${count(service.stoppedReplicas, "replica")}`;
-  if (isJob(service)) return `${number(service.completed)} completed`;
+  if (service.stoppedReplicas !== null && service.mode === "replicated") return `Starts with ${count(service.stoppedReplicas, "replica")}`;
+  if (isJob(service) || service.desired === 0 && service.completed > 0) return `${number(service.completed)} completed`;
   return `${number(service.running)} of ${number(service.desired)} running`;
 }
 

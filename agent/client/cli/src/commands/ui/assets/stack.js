@@ -5,7 +5,7 @@ import { createDataCard } from "./data.js";
 import { count } from "./format.js";
 import { createHistoryCard } from "./history.js";
 import { imagesCard } from "./images.js";
-import { model } from "./model.js";
+import { allConditions, model } from "./model.js";
 import { serviceRows } from "./services.js";
 import { conditionsOf } from "./status.js";
 import { createTroubleCard } from "./trouble.js";
@@ -39,7 +39,7 @@ export function stackView(encoded) {
     const own = new Set([...conditionsOf("stack", { id: name }), ...services.flatMap((one) => conditionsOf("service", one))]);
     return [
       heading(name, { back: backLink("#/services", "Services") }),
-      trouble.render(model.health.conditions?.filter((condition) => own.has(condition)) ?? []),
+      trouble.render(allConditions().filter((condition) => own.has(condition))),
       card("Services", count(services.length, "service"), serviceRows(services)),
       queryNote(query),
       history && [imagesCard(history), timeline.render(history)],

@@ -158,6 +158,7 @@ export function serviceStatus(service, tasks) {
     if (tasks.some((task) => taskStatus(task).tone === "busy")) return status("busy", "Starting");
     return service.completed > 0 ? status("ok", "Completed") : status("idle", "Idle");
   }
+  if (service.desired === 0 && service.completed > 0) return status("ok", "Completed");
   if (service.desired === 0) return status("idle", service.replicas === 0 ? "Stopped" : "No containers");
   if (service.running >= service.desired) return status("ok", "Running");
   const isPending = current.some((task) => task.state !== "running");

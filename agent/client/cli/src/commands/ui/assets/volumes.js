@@ -5,7 +5,7 @@ import { createBackupNote } from "./backup.js";
 import { Query } from "./connection.js";
 import { h } from "./dom.js";
 import { UNKNOWN, capitalized, duration } from "./format.js";
-import { model } from "./model.js";
+import { allConditions, model } from "./model.js";
 import { createPointList } from "./points.js";
 import { createSizes } from "./sizes.js";
 import { troubleCard } from "./trouble.js";
@@ -39,7 +39,7 @@ export function volumesView() {
     for (const list of pointLists.values()) list.close();
   };
   const render = () => {
-    const conditions = (model.health.conditions ?? []).filter((one) => one.ObjectType === "volume");
+    const conditions = allConditions().filter((one) => one.ObjectType === "volume");
     const rank = (/** @type {Volume} */ { name }) => Number(!conditions.some((one) => one.ObjectName === name));
     const volumes = query.ask("api/volumes", REFRESH_MS)?.filter(({ name, services, copies }) =>
       filter.matches(() => [name, ...services, ...copies.map(nodeName)]));
