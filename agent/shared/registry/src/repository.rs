@@ -29,6 +29,7 @@ pub(super) const REDIRECTS_MAX: usize = 10;
 /// Longest `Retry-After` delay that a request waits for, up to `RETRIES_MAX` times.
 const RETRY_WAIT_MAX: Duration = Duration::from_secs(5);
 const RETRIES_MAX: usize = 2;
+const RETRY_WAIT_UNSTATED: Duration = Duration::from_secs(1);
 /// Maximum number of pages in a tag list. `TAG_BYTES_MAX` limits the total size of its tags.
 const TAG_PAGES_MAX: usize = 2000;
 const TAG_BYTES_MAX: usize = 4 << 20;
@@ -349,7 +350,11 @@ impl Session {
             let response = self.send_once(method, url.clone(), headers, body, &mut |_| Ok(()))?;
             let origin = url::origin(&url);
             let is_challenge = response.status() == StatusCode::UNAUTHORIZED;
-            let wait = response.retry_after().filter(|wait| *wait <= wait_max);
+            // A limit for each second often names no delay.
+            let is_limited = response.status() == StatusCode::TOO_MANY_REQUESTS;
+            let wait = response.retry_after();
+            let wait = wait.or(is_limited.then_some(RETRY_WAIT_UNSTATED));
+            let wait = wait.filter(|wait| *wait <= wait_max);
             if is_challenge && authorizes && !challengers.contains(&origin) {
                 challengers.push(origin);
                 self.authorize(&response)?;

@@ -255,17 +255,22 @@ fn a_rate_limit_counts_as_reachable_and_retry_after_is_obeyed() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_short_retry_after_is_waited_out() {
-    let repository = repository();
-    let is_first = Mutex::new(true);
-    let mock = MockServer::start(None, move |request| {
-        if std::mem::take(&mut *is_first.lock().unwrap()) {
-            empty("503 Service Unavailable\r\nRetry-After: 1")
-        } else {
-            repository(request)
-        }
-    });
-    node().pull(&mock.host).unwrap();
+fn a_short_refusal_is_waited_out() {
+    for refusal in [
+        "503 Service Unavailable\r\nRetry-After: 1",
+        "429 Too Many Requests",
+    ] {
+        let repository = repository();
+        let is_first = Mutex::new(true);
+        let mock = MockServer::start(None, move |request| {
+            if std::mem::take(&mut *is_first.lock().unwrap()) {
+                empty(refusal)
+            } else {
+                repository(request)
+            }
+        });
+        node().pull(&mock.host).unwrap();
+    }
 }
 
 #[test]
