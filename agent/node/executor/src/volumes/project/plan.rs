@@ -3,10 +3,11 @@
 //! The files of a database are valid only together, so it is not enough to spare those that the
 //! application has written: [`Claim`] also protects their neighbours.
 
-use super::tree::{Content, Entry, gives_way, has};
+use super::tree::{Content, Entry, gives_way, has, is_binary_file};
 use super::{Changes, Entries, Ledger};
 use skep_tree::Inode;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -24,10 +25,11 @@ const DATABASE_MARKERS: [&str; 8] = [
 ];
 
 /// How much of a directory belongs to the application.
-#[derive(Clone, Copy, PartialEq, Eq)]
 enum Claim {
-    Nothing,
-    /// It has written a file there, such as SQLite's log.
+    /// It has written these files there, and no binary one. Such a file may still belong to a binary
+    /// one whose name it extends, as SQLite's empty log does.
+    Companions(Vec<OsString>),
+    /// It has written a binary file there, such as a database's log.
     BinaryFiles,
     /// It has replaced the directory, keeps a database there, or has its own version of the data.
     Tree,
@@ -79,10 +81,15 @@ pub(super) fn plan(
             if !claims.contains_key(dir) {
                 claims.insert(dir, claim(data, ledger, release, dir)?);
             }
-            is_free &= match claims[dir] {
-                Claim::Nothing => true,
-                Claim::BinaryFiles => !is_binary || path.parent() != Some(dir),
+            is_free &= match &claims[dir] {
                 Claim::Tree => false,
+                _ if !is_binary || path.parent() != Some(dir) => true,
+                Claim::BinaryFiles => false,
+                Claim::Companions(names) => {
+                    let own = path.file_name().unwrap_or_default().as_encoded_bytes();
+                    let extends = |name: &OsString| name.as_encoded_bytes().starts_with(own);
+                    !names.iter().any(extends)
+                }
             };
         }
         if is_free {
@@ -107,13 +114,18 @@ fn claim(data: &Inode, ledger: &Ledger, release: &Entries, path: &Path) -> io::R
     let is_unchanged = |path: &Path| has(data, path, ledger.written.get(path));
     let Some(dir) = data.find_dir(path)? else {
         let is_free = has(data, path, None)? || is_unchanged(path)?;
-        return Ok(if is_free { Claim::Nothing } else { Claim::Tree });
+        return Ok(if is_free {
+            Claim::Companions(Vec::new())
+        } else {
+            Claim::Tree
+        });
     };
     if is_database(&dir)? {
         return Ok(Claim::Tree);
     }
     let is_shared = files_below(&ledger.written, path).next().is_some()
         || !brings_rival_data(data, release, path)?;
+    let mut companions = Vec::new();
     for child in fs::read_dir(dir.path())? {
         let child = child?;
         let path = path.join(child.file_name());
@@ -121,13 +133,17 @@ fn claim(data: &Inode, ledger: &Ledger, release: &Entries, path: &Path) -> io::R
         if child.file_type()?.is_dir() && (is_shared || is_mounted) || is_unchanged(&path)? {
             continue;
         }
-        return Ok(if is_shared {
-            Claim::BinaryFiles
-        } else {
-            Claim::Tree
-        });
+        if !is_shared {
+            return Ok(Claim::Tree);
+        }
+        if let Some(written) = data.find(&path)?
+            && is_binary_file(&written)?
+        {
+            return Ok(Claim::BinaryFiles);
+        }
+        companions.push(child.file_name());
     }
-    Ok(Claim::Nothing)
+    Ok(Claim::Companions(companions))
 }
 
 /// Returns true if the release's directory looks like the work of another instance of the application,

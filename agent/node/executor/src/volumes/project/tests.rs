@@ -139,6 +139,8 @@ fn a_release_changes_only_what_the_application_left_alone() {
             "d/b",
         ),
         ("db=\0a", "db-wal=\0", "db=\0b", "db=\0a db-wal=\0", "db"),
+        ("db=\0a", "db-wal=x", "db=\0b", "db=\0a db-wal=x", "db"),
+        ("cert=\0a", "lock=7", "cert=\0b", "cert=\0b lock=7", ""),
         ("d/png=\0a", "log=x", "d/png=\0b", "d/png=\0b log=x", ""),
         (
             "d/a=1",

@@ -38,8 +38,7 @@ impl Entry {
             }
             Kind::File => {
                 let file = inode.read()?;
-                let mut head = Vec::new();
-                (&file).take(SNIFF_BYTES).read_to_end(&mut head)?;
+                let head = head_of(&file)?;
                 Content::File {
                     size: inode.metadata.len(),
                     digest: Digest::of_reader(head.as_slice().chain(file))?,
@@ -54,6 +53,16 @@ impl Entry {
             owner: owner_of(inode),
         }))
     }
+}
+
+fn head_of(file: impl Read) -> io::Result<Vec<u8>> {
+    let mut head = Vec::new();
+    file.take(SNIFF_BYTES).read_to_end(&mut head)?;
+    Ok(head)
+}
+
+pub(super) fn is_binary_file(inode: &Inode) -> io::Result<bool> {
+    Ok(matches!(inode.kind(), Kind::File) && head_of(inode.read()?)?.contains(&0))
 }
 
 pub(super) fn mode_of(inode: &Inode) -> u32 {
