@@ -26,7 +26,7 @@ impl Events {
             let inner = container.lock();
             let mut attributes = inner.record.create.config.labels.clone();
             attributes.insert("image".into(), inner.record.create.config.image.clone());
-            let name = inner.record.compose_name().unwrap_or(&inner.record.name);
+            let name = inner.record.shown_name();
             attributes.insert("name".into(), name.to_owned());
             attributes
         };

@@ -20,7 +20,8 @@ struct StatsSampler<B> {
 }
 
 pub(super) async fn stats<B: Containers>(call: Call<B>) -> Result<Reply> {
-    let container = call.node.container(call.param("id"), false).await?;
+    let mut container = call.node.container(call.param("id"), false).await?;
+    super::compose_view::apply(&mut container);
     let sampler = StatsSampler {
         node: call.node.clone(),
         id: container.id.0,

@@ -80,6 +80,11 @@ impl Record {
         name.map(String::as_str)
     }
 
+    /// Returns the name by which its owner knows the container.
+    pub(crate) fn shown_name(&self) -> &str {
+        self.compose_name().unwrap_or(&self.name)
+    }
+
     /// Returns true for a project's container that its slot's next task may take over.
     pub(crate) fn is_lasting(&self) -> bool {
         self.compose_name().is_some() && !is_one_off_container(&self.create.config.labels)

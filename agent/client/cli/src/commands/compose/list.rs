@@ -204,7 +204,11 @@ fn row(container: &Container, details: &ContainerInspect, project: &str, truncat
         id: container.id().to_owned(),
         names: vec![container.name.clone()],
         command: command.join(" "),
-        created: task.created_at.seconds(),
+        // A container outlasts its tasks, and has none of its own before its board has created it.
+        created: match details.created.seconds() {
+            ..=0 => task.created_at.seconds(),
+            own => own,
+        },
         labels: details.config.settings.labels.clone(),
         mounts: details.mounts.clone(),
         state,

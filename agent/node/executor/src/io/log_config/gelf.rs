@@ -90,7 +90,7 @@ impl Settings {
         let own = [
             ("host", hostname()),
             ("_container_id", record.id.0.clone()),
-            ("_container_name", record.name.clone()),
+            ("_container_name", record.shown_name().to_owned()),
             ("_image_id", record.image_id.clone()),
             ("_image_name", record.create.config.image.clone()),
             (

@@ -308,7 +308,7 @@ fn journal_fields(record: &Record, tag: &str) -> Vec<(String, String)> {
     let own = [
         ("CONTAINER_ID", short_id(id)),
         ("CONTAINER_ID_FULL", id),
-        ("CONTAINER_NAME", record.name.as_str()),
+        ("CONTAINER_NAME", record.shown_name()),
         ("CONTAINER_TAG", tag),
         ("IMAGE_NAME", &record.create.config.image),
         ("SYSLOG_IDENTIFIER", tag),
@@ -505,7 +505,7 @@ fn short_id(id: &str) -> &str {
 fn render_tag(record: &Record, default: &str) -> Result<String, String> {
     let config = &record.create.config;
     let image = record.image_id.trim_start_matches("sha256:");
-    let name = format!("/{}", record.name);
+    let name = format!("/{}", record.shown_name());
     let argv = std::iter::once(&record.path).chain(&record.args);
     let command = argv.map(String::as_str).collect::<Vec<_>>().join(" ");
     let mut data = Value::default();
@@ -513,7 +513,7 @@ fn render_tag(record: &Record, default: &str) -> Result<String, String> {
         ("ID", short_id(record.id.as_str())),
         ("FullID", record.id.as_str()),
         ("ContainerID", record.id.as_str()),
-        ("Name", record.name.as_str()),
+        ("Name", record.shown_name()),
         ("ContainerName", name.as_str()),
         ("ImageID", short_id(image)),
         ("ImageFullID", record.image_id.as_str()),
@@ -750,6 +750,15 @@ mod tests {
         let labels = [("a", "1"), ("b", "2")].map(|(k, v)| (k.into(), v.into()));
         create.config.labels = Labels::from(labels);
         record
+    }
+
+    #[test]
+    fn a_tag_has_the_name_that_compose_gives_the_container() {
+        let mut record = record(&[("tag", "{{.Name}}")]);
+        record.task = Some("t1".into());
+        let labels = &mut record.create.config.labels;
+        labels.insert(skep_model::CONTAINER_NAME_LABEL.into(), "pihole".into());
+        assert_eq!(render_tag(&record, "").unwrap(), "pihole");
     }
 
     #[test]
