@@ -178,6 +178,33 @@ impl Roster {
         }
     }
 
+    /// Returns the keys of the secrets that the latest release has replaced, and that a pinned site
+    /// still has. They may have been revoked.
+    pub fn outdated_secrets(&self, member: &Member) -> Vec<String> {
+        let rollout = self.rollout.as_ref();
+        let rolled_out = rollout.and_then(|rollout| self.releases.get(&rollout.target));
+        let latest = rolled_out.or_else(|| self.releases.get(self.common_release.as_ref()?));
+        let own = member
+            .release_in(&self.releases)
+            .filter(|_| member.is_pinned);
+        let Some((own, latest)) = own.zip(latest) else {
+            return Vec::new();
+        };
+        if latest.is_before(own) == Some(true) {
+            return Vec::new();
+        }
+        let settings = self.settings_of(member);
+        let with = |release: &Release| {
+            let mut secrets = release.offered_secrets(&settings);
+            secrets.extend(member.kept_with(release, &settings));
+            secrets
+        };
+        let newest = with(latest);
+        let mut present = with(own);
+        present.retain(|key, content| newest.get(key).is_some_and(|new| new != content));
+        present.into_keys().collect()
+    }
+
     /// Returns the releases that have failed at some site, and that none runs. Their secrets may be
     /// the cause, and have replaced nothing.
     fn unproven_releases(&self) -> BTreeSet<String> {

@@ -267,6 +267,11 @@ impl Roster {
                 some_of(&withheld)
             ));
         }
+        let outdated = self.outdated_secrets(member);
+        if !outdated.is_empty() {
+            let keys = outdated.join(", ");
+            add(&format!("its pin keeps the replaced secret {keys}"));
+        }
         if member.has_former_url() {
             add("it still needs the earlier URL and password");
             own.state = own.state.min(SiteState::Waiting);

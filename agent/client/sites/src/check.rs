@@ -8,7 +8,7 @@ use skep_control::stack::Rehearsal;
 use skep_images::bundle::Bundle;
 use skep_model::site::Deployment;
 use skep_project::preflight;
-use skep_site_control::{Release, Roster, Settings};
+use skep_site_control::{Release, Roster, Settings, SitesBySecret, some_of};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The most different mistakes that are reported.
@@ -171,5 +171,22 @@ impl PinnedValues {
             .map(|(site, _)| site.as_str())
             .collect();
         (!changed.is_empty()).then(|| some_sites(&changed))
+    }
+}
+
+/// Names the secrets that a release replaces everywhere but at pinned sites.
+pub(crate) fn warn_of_outdated_secrets(roster: &Roster) {
+    let mut sites = SitesBySecret::new();
+    for (name, member) in &roster.sites {
+        for key in roster.outdated_secrets(member) {
+            sites.entry(key).or_default().push(name.clone());
+        }
+    }
+    for (key, names) in sites {
+        let names: Vec<&str> = names.iter().map(String::as_str).collect();
+        exit::warn(&format!(
+            "WARNING: a pin keeps the old secret {key} at {}: replace it with \"skep sites set --all --secret\"",
+            some_of(&names)
+        ));
     }
 }

@@ -128,6 +128,7 @@ fn release(
     let review = options.preview.review;
     review.plan(&changes, Some(&notes))?;
     review.waves(&Waves::of(&directory.roster))?;
+    check::warn_of_outdated_secrets(&directory.roster);
     if options.preview.is_dry_run {
         return Ok(Released::DryRun);
     }

@@ -14,8 +14,7 @@ use skep_console::exit::CliResult;
 use skep_model::site::JobState;
 use skep_site_control::{Rollback, Settings};
 
-const WITH_TOKEN: &str =
-    "services: {web: {image: IMAGE, secrets: [token]}}\nsecrets: {token: {file: token.txt}}";
+const WITH_TOKEN: &str = "services: {web: {image: IMAGE, restart: always, secrets: [token]}}\nsecrets: {token: {file: token.txt}}";
 
 fn release(owner: &Owner, project: &str) -> CliResult {
     owner.release_project(project, &owner.options()).map(drop)
@@ -61,7 +60,7 @@ fn an_unset_variable_takes_no_value_from_the_sites() {
         ("labels: {key: $PW}", "", "label key changed"),
         (config, "", "config c changed"),
     ] {
-        let project = format!("services: {{web: {{image: IMAGE, {keys}}}}}");
+        let project = format!("services: {{web: {{image: IMAGE, restart: always, {keys}}}}}");
         let owner = Owner::with_sticks(&["berlin"]);
         owner.write("made.env", "MADE=a${PW}");
         owner.write(".env", &format!("PW=hunter2\n{rest_of_env}"));
@@ -91,7 +90,7 @@ fn a_default_may_be_edited_and_an_optional_file_may_not_vanish() {
     let project = |level: &str| {
         let keys = format!("environment: {{LEVEL: '${{LEVEL:-{level}}}'}}");
         format!(
-            "services: {{web: {{image: IMAGE, {keys}, env_file: [{{path: a.env, required: false}}]}}}}"
+            "services: {{web: {{image: IMAGE, restart: always, {keys}, env_file: [{{path: a.env, required: false}}]}}}}"
         )
     };
     let server = WebDav::start();
@@ -135,6 +134,35 @@ fn with_replaced_token(server: &WebDav) -> Owner {
     release(&owner, WITH_TOKEN).unwrap();
     assert_eq!(planned(&owner), ["web secret token changed"]);
     owner
+}
+
+#[test]
+fn a_pinned_site_that_keeps_a_replaced_secret_is_named() {
+    let server = WebDav::start();
+    let owner = Owner::sharing(&server, &["berlin", "paris"]);
+    owner.write("token.txt", "leaked");
+    release(&owner, WITH_TOKEN).unwrap();
+    for name in ["berlin", "paris"] {
+        owner.report(&server, name, JobState::Running);
+    }
+    let options = PinOptions {
+        pin: Pin::Present,
+        ignores_window: false,
+        is_forced: false,
+        secrecy: Secrecy::default(),
+        preview: owner.preview(),
+    };
+    rollouts::pin(&owner.dir, "berlin", &options).unwrap();
+    owner.write("token.txt", "new");
+    release(&owner, WITH_TOKEN).unwrap();
+    let is_named = |name: &str| {
+        let roster = owner.roster();
+        let standing = roster.standing(&roster.sites[name], 0);
+        standing.message.contains("keeps the replaced secret token")
+    };
+    assert!(is_named("berlin") && !is_named("paris"));
+    set_token(&owner, "new");
+    assert!(!is_named("berlin"));
 }
 
 fn roll_back(owner: &Owner, is_of_release: bool, gives_old_secrets: bool) -> CliResult {
@@ -270,7 +298,9 @@ fn a_plan_names_a_password_that_goes_back_and_refuses_a_blank_secret() {
     ] {
         let server = WebDav::start();
         let owner = Owner::sharing(&server, &["berlin"]);
-        let project = format!("services: {{web: {{image: IMAGE, environment: {{{variable}}}}}}}");
+        let project = format!(
+            "services: {{web: {{image: IMAGE, restart: always, environment: {{{variable}}}}}}}"
+        );
         for number in 1..=2 {
             owner.write(".env", &format!("PW=hunter{number}\nVALUE=sesame{number}"));
             release(&owner, &project).unwrap();

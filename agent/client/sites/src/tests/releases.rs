@@ -78,7 +78,7 @@ fn a_pinned_site_gets_a_release_only_when_its_pin_is_removed() {
 
 #[test]
 fn a_value_reaches_an_order_only_if_the_site_could_deploy_it() {
-    let project = "x-skep-site: [PORT]\nservices: {web: {image: IMAGE, ports: ['${PORT}:80']}}";
+    let project = "x-skep-site: [PORT]\nservices: {web: {image: IMAGE, restart: always, ports: ['${PORT}:80']}}";
     let owner = Owner::with_sticks(&["berlin"]);
     let port = || owner.order("berlin").deployment.unwrap().values["PORT"].clone();
     let mut options = owner.options();
@@ -100,9 +100,8 @@ fn a_value_reaches_an_order_only_if_the_site_could_deploy_it() {
 
 #[test]
 fn a_dry_run_plans_each_service_and_changes_no_file() {
-    let old =
-        "services: {a: {image: IMAGE}, b: {image: IMAGE, volumes: [/data]}, c: {image: IMAGE}}";
-    let new = "services: {b: {image: IMAGE}, c: {image: IMAGE}, d: {image: IMAGE}}";
+    let old = "services: {a: {image: IMAGE, restart: always}, b: {image: IMAGE, restart: always, volumes: [/data]}, c: {image: IMAGE, restart: always}}";
+    let new = "services: {b: {image: IMAGE, restart: always}, c: {image: IMAGE, restart: always}, d: {image: IMAGE, restart: always}}";
     let owner = Owner::with_sticks(&["berlin"]);
     let mut options = owner.options();
     owner.release_project(old, &options).unwrap();
