@@ -6,12 +6,17 @@ services:
   router:
     image: caddy:2.11-alpine
     # A shell turns HUP into `caddy reload`. It tries again because Caddy may still be starting.
+    # If that fails, the container exits, because Caddy would send requests to stale addresses.
     command:
       - sh
       - -c
       - |
         file=/etc/caddy/Caddyfile
-        trap 'for try in 1 2 3 4 5; do caddy reload --config $$file && break; sleep 1; done' HUP
+        reload() {
+          for try in 1 2 3 4 5; do caddy reload --config $$file && return; sleep 1; done
+          exit 1
+        }
+        trap reload HUP
         caddy run --config $$file &
         caddy=$$!
         trap 'kill $$caddy' TERM
