@@ -343,19 +343,15 @@ fn rejects_broken_archives_and_invalid_names() {
 }
 
 #[test]
-fn without_a_network_pull_keeps_the_local_image() {
+fn without_a_network_pull_fails_and_keeps_the_local_image() {
     let fixture = Fixture::new();
     fixture.node.load("web1");
     fixture
         .docker(&["pull", "absent"])
         .fails_with("without a registry, add images with \"load\"");
-    let offline = fixture.docker(&["pull", "web:1"]);
-    assert!(
-        offline
-            .ok()
-            .contains("Registry unreachable, kept the local image for web:1"),
-        "{offline}"
-    );
+    fixture
+        .docker(&["pull", "web:1"])
+        .fails_with("registry-1.docker.io");
     let session = fixture.node.api("GET", "/distribution/web:1/json", None);
     let digest = session.json["Descriptor"]["digest"]
         .as_str()

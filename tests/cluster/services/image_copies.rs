@@ -247,13 +247,8 @@ fn a_tag_means_its_latest_load_at_every_node() {
 
     build(&cluster[2], "site", 6, 0);
     cluster[2].power_off();
-    let output = skep(&cluster[0], "service update -d --image site pinned");
-    assert!(
-        output
-            .err
-            .contains("no node that is up has its latest load"),
-        "{output}"
-    );
+    skep(&cluster[0], "service update -d --image site pinned")
+        .fails_with("no board that is up has what was last loaded under that name");
 }
 
 #[test]

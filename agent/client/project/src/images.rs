@@ -3,7 +3,8 @@
 //!
 //! Invariants:
 //! - A copy that this computer once pulled never replaces a newer image of the swarm.
-//! - An image that the owner may have built by hand is deployed, or a warning says that it is not.
+//! - An image that the owner may have built by hand is deployed, unless the swarm's was built after
+//!   that got its name.
 
 use crate::build::{self, BuildPolicy, ResultTags};
 use crate::docker::{Docker, DockerImage};
@@ -312,12 +313,8 @@ impl Chooser<'_> {
             // That update may be another project's, or the owner may have rolled it back.
             Some(load) if load.is_update && running.is_some() => running,
             Some(load) if load.is_available || running == Some(load.digest) => Some(load.digest),
-            Some(_) => {
-                warn(&format!(
-                    "WARNING: no board that is up has the image that was last loaded as {image}"
-                ));
-                running
-            }
+            // The project's image is an older one, so the name must come from its source again.
+            Some(_) => None,
             None => running,
         }
     }
@@ -341,6 +338,13 @@ impl Chooser<'_> {
             None if is_updated && pull != PullPolicy::Never => self.pull(image),
             Some(digest) => self.held_or_built_by_hand(image, variants, digest, pull),
             None if !variants.is_empty() => self.of_docker(image, variants),
+            // A registry may have a stranger's image under the name of one that the owner has loaded.
+            None if self.loads.contains_key(image) && self.fleet.running(image).is_some() => {
+                Err(Exit::failure(format!(
+                    "image {image}: no board that is up has what was last loaded under that name: \
+                     switch that board on, load the image again, or give --pull always"
+                )))
+            }
             None if pull == PullPolicy::Never => Err(Exit::failure(format!(
                 "neither the fleet nor Docker has the image {image}, and its pull policy is never: \
                  load it with \"skep load\""
@@ -355,25 +359,19 @@ impl Chooser<'_> {
         let has_digest = variants
             .values()
             .any(|variant| !variant.repo_digests.is_empty());
-        let mut provenance = Provenance::Pulled;
         let is_stale = match running {
             Some(digest)
                 if has_digest
                     && !self.is_newer(image, &variants, digest)?
                     && self.same_release(image, &variants)?.is_none() =>
             {
-                if self.differs(image, &variants, digest)? {
-                    provenance = self.provenance(image, &variants);
-                }
-                provenance != Provenance::ByHand
+                !self.differs(image, &variants, digest)?
+                    || self.provenance(image, &variants) != Provenance::ByHand
             }
             _ => false,
         };
         if !variants.is_empty() && !is_stale {
             return self.of_docker(image, variants);
-        }
-        if provenance == Provenance::Unknown {
-            warn_of_other_image(image);
         }
         self.pull(image).or_else(|error| {
             let digest = running.ok_or(Exit::failure(&error.message))?;
@@ -405,15 +403,18 @@ impl Chooser<'_> {
             PullPolicy::Never => Provenance::ByHand,
             _ => self.provenance(image, &variants),
         };
-        if provenance == Provenance::ByHand && self.is_newer(image, &variants, digest)? {
-            return self.of_docker(image, variants);
+        // Reproducible builds all have the same date, and an owner returns to an earlier build by
+        // giving it the name again. What got the name before the swarm's image was built has been
+        // replaced by someone else.
+        let own = variants.values().filter_map(|variant| match provenance {
+            Provenance::ByHand => variant.tagged_at(),
+            Provenance::Unknown => variant.created.parse().ok(),
+            Provenance::Pulled => None,
+        });
+        match own.max().zip(self.built_at(image, digest)?) {
+            Some((own, theirs)) if own >= theirs => self.of_docker(image, variants),
+            _ => Ok(Origin::Swarm(digest)),
         }
-        // An earlier build may be the one that the owner has returned to, or one that someone else's
-        // has replaced. It might not open the data of the later one, so the owner must choose.
-        if provenance != Provenance::Pulled {
-            warn_of_other_image(image);
-        }
-        Ok(Origin::Swarm(digest))
     }
 
     /// Returns true unless Docker's image is known to be the swarm's with this `digest`.
@@ -526,30 +527,52 @@ impl Chooser<'_> {
         Ok(same.map_or(Origin::Docker(variants), Origin::Swarm))
     }
 
+    /// Returns when the swarm's image was built, if that is known.
+    fn built_at(&self, image: &str, digest: Digest) -> CliResult<Option<Timestamp>> {
+        let variants = self.fleet.variants_of(image, digest)?.into_iter();
+        Ok(variants
+            .filter_map(|variant| variant.created?.parse().ok())
+            .max())
+    }
+
     /// Returns true if Docker's image is known to have been built later than the swarm's.
     fn is_newer(&self, image: &str, variants: &Variants, digest: Digest) -> CliResult<bool> {
-        let instant = |text: &str| text.parse::<Timestamp>().ok();
-        let theirs = self.fleet.variants_of(image, digest)?.into_iter();
-        let theirs = theirs
-            .filter_map(|variant| instant(&variant.created?))
-            .max();
+        let theirs = self.built_at(image, digest)?;
         let own = variants
             .values()
-            .filter_map(|variant| instant(&variant.created))
-            .max();
-        Ok(theirs.is_some() && own > theirs)
+            .filter_map(|variant| variant.created.parse().ok());
+        Ok(theirs.is_some() && own.max() > theirs)
+    }
+
+    /// Returns true if the name means this image in the swarm, which has it for all its nodes.
+    fn has_whole(&self, image: &str, digest: Digest) -> CliResult<bool> {
+        let load = self.loads.get(image);
+        if !load.is_some_and(|load| load.digest == digest && load.is_available && !load.is_update) {
+            return Ok(false);
+        }
+        let variants = self.fleet.variants_of(image, digest)?;
+        let is_served = |platform: &Platform| {
+            let mut own = variants.iter();
+            own.any(|variant| platform.rank(&variant.platform).is_some())
+        };
+        Ok(self.fleet.node_platforms().iter().all(is_served))
     }
 
     fn pull(&self, image: &String) -> CliResult<Origin> {
-        if !self.laptop.is_quiet() {
-            warn(&format!("Taking from the registry: {image}"));
-        }
         let mut source = Selected::empty(self.laptop.registries()?);
         let mut name = image.parse::<Reference>()?;
         name.digest = self.policy.digests.get(image).copied().or(name.digest);
         source.offer(image, &name.to_string())?;
         match source.find(&image.parse::<Reference>()?.tagged()) {
-            Ok(Some(_)) => Ok(Origin::Registry(source)),
+            Ok(Some(found)) if self.has_whole(image, found.digest)? => {
+                Ok(Origin::Swarm(found.digest))
+            }
+            Ok(Some(_)) => {
+                if !self.laptop.is_quiet() {
+                    warn(&format!("Taking from the registry: {image}"));
+                }
+                Ok(Origin::Registry(source))
+            }
             Ok(None) => Err(Exit::failure(format!(
                 "image {image}: its registry does not have it, or denies access: check the name, \
                  or run \"docker login\""
@@ -583,13 +606,6 @@ fn is_same(digest: Digest, deployed: &[ImageVariant], variants: &Variants) -> bo
         .collect();
     let deployed = deployed.iter().map(|variant| variant.id.to_string());
     wanted == deployed.collect() || wanted == BTreeSet::from([digest.to_string()])
-}
-
-fn warn_of_other_image(image: &str) {
-    warn(&format!(
-        "WARNING: Docker has another image under the name {image} than the fleet, and it is not \
-         deployed. To deploy it, run \"docker save {image} | skep load\" and \"skep compose up -d\""
-    ));
 }
 
 fn not_built(image: &str, platforms: &[Platform]) -> Exit {

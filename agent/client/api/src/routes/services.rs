@@ -101,8 +101,8 @@ impl Client {
             return Ok(None);
         }
         match self.resolve_image(spec, auth) {
-            // A request that the daemon has not answered says nothing about the registry.
-            Err(error) if error.status.is_some() => Ok(Some(format!(
+            // Neither a request without an answer nor a conflict among the nodes is about the registry.
+            Err(error) if error.status.is_some_and(|status| status != 409) => Ok(Some(format!(
                 "image {image} could not be accessed on a registry to record\nits digest. Each node will access {image} independently,\npossibly leading to different nodes running different\nversions of the image.\n"
             ))),
             answer => answer,

@@ -25,11 +25,15 @@ pub(super) struct Images {
 impl Images {
     /// Builds [`IMAGE`]. A higher `release` is built later.
     pub(super) fn build(&mut self, release: u32) {
+        self.build_with_date_of(release, release);
+    }
+
+    pub(super) fn build_with_date_of(&mut self, release: u32, dated: u32) {
         let layer = self.add_blob("layer.v1.tar", vec![0; 1024 * (release as usize + 1)]);
         let config = json!({
             "architecture": "arm64",
             "os": "linux",
-            "created": build_time(release),
+            "created": build_time(dated),
             "rootfs": {"type": "layers", "diff_ids": [layer.digest]},
         });
         let config = self.add_blob("config.v1+json", config.to_string().into());

@@ -196,6 +196,17 @@ fn up_with_another_copy_of_the_running_image() {
     );
 }
 
+#[test]
+fn a_reproducible_build_is_deployed_although_its_date_is_no_later() {
+    let mut owner = Owner::new(Way::Compose);
+    owner.write_release(2);
+    let node = ScriptedNode::start(Node::default());
+    owner.deploy(&node.client()).unwrap();
+    owner.computer.images.build_with_date_of(3, 2);
+    owner.deploy(&node.client()).unwrap();
+    assert_eq!(node.script().images.tagged, owner.computer.images.tagged);
+}
+
 /// The swarm runs release 2, and containerd's store has another image under its name.
 #[test]
 fn only_the_registry_tells_a_download_from_a_build_in_containerds_store() {
@@ -203,7 +214,7 @@ fn only_the_registry_tells_a_download_from_a_build_in_containerds_store() {
     let cases: [(Way, u32, Option<&[u32]>, u32); 7] = [
         (Way::Compose, 3, Some(&[]), 3),
         (Way::Compose, 3, Some(&[3]), 2),
-        (Way::Compose, 3, None, 2),
+        (Way::Compose, 3, None, 3),
         (Way::Compose, 1, Some(&[]), 2),
         (Way::Up, 1, Some(&[]), 1),
         (Way::Up, 1, Some(&[1, 2]), 2),

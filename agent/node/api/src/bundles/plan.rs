@@ -265,7 +265,7 @@ impl<'a, B: Backend> Plan<'a, B> {
                 })
                 .await
             } else {
-                node.resolve_image(image).await.map(|(found, _)| found)
+                node.resolve_image(image).await
             };
             let found = found.map_err(|e| failure(e.context(format_args!("image {image}"))))?;
             pin::to_digest(spec, Some(found.descriptor.digest), found.platforms);

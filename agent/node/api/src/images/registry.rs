@@ -1,7 +1,7 @@
 //! Registry routes: `pull`, `push`, `login` and name resolution.
 //!
-//! `pull` tries the registry first. If it is unreachable, `pull` keeps this node's copy and reports
-//! that, or fetches another node's copy. Name resolution queries the nodes first, so that services
+//! `pull` tries the registry first. If it is unreachable, `pull` fetches another node's copy of an
+//! image that this node lacks, and else fails. Name resolution queries the nodes first, so that services
 //! can be created without a registry.
 
 use super::transfer::{progress_bar, try_stream_lines};
@@ -83,11 +83,11 @@ pub(super) async fn resolve<B: SwarmImages>(
         warning,
     };
     let in_swarm = match node.resolve_image(&name).await {
-        Ok((in_swarm, warning)) if !in_swarm.is_cached => return Ok(on_nodes(in_swarm, warning)),
+        Ok(in_swarm) if !in_swarm.is_cached => return Ok(on_nodes(in_swarm, None)),
         Err(error) if !matches!(error.kind, Kind::NotFound | Kind::Unavailable) => {
             return Err((error, None));
         }
-        in_swarm => in_swarm.map(|(image, _)| image),
+        in_swarm => in_swarm,
     };
     let reference = name.clone();
     let registries = node.registries().clone();
@@ -132,7 +132,7 @@ async fn distribution<B: SwarmImages>(call: Call<B>) -> Result<Reply> {
         let local = name.clone();
         match with_store(&call.node, move |store| store.distribution(&local)).await {
             Ok(own) if !own.is_cached => (own, None),
-            _ => call.node.resolve_image(&name).await?,
+            _ => (call.node.resolve_image(&name).await?, None),
         }
     } else {
         let resolved = resolve(&call.node, name, login).await;
@@ -157,7 +157,8 @@ pub(super) async fn pull<B: Events + SwarmImages>(call: Call<B>) -> Result<Reply
     try_stream_lines(move |emit| {
         let wants_all = reference.tag.is_none() && reference.digest.is_none();
         let names = if wants_all {
-            list_tags(&node, &reference, login.as_ref(), emit)?
+            let tags = node.registries().tags(&reference, login.as_ref());
+            tags.map_err(registry_error)?
         } else {
             vec![reference]
         };
@@ -169,25 +170,6 @@ pub(super) async fn pull<B: Events + SwarmImages>(call: Call<B>) -> Result<Reply
         Ok(())
     })
     .await
-}
-
-/// Lists the repository's tags. If that fails and this node has `latest`, returns only that tag, so
-/// that [`pull_one`] reports the registry's state.
-fn list_tags<B: Images>(
-    node: &B,
-    reference: &Reference,
-    login: Option<&Login>,
-    emit: &mut dyn FnMut(ProgressMessage) -> bool,
-) -> Result<Vec<Reference>> {
-    let store = node.images();
-    match node.registries().tags(reference, login) {
-        Err(failure) if store.resolve(&reference.to_string(), None).is_ok() => {
-            let status = format!("Cannot list the tags, so only latest is pulled: {failure}");
-            emit(ProgressMessage::status(status));
-            Ok(vec![reference.clone().tagged()])
-        }
-        listed => listed.map_err(registry_error),
-    }
 }
 
 fn pull_one<B: SwarmImages>(
@@ -231,10 +213,14 @@ fn pull_one<B: SwarmImages>(
         Err(failure) => match store.resolve(&name, platform) {
             Ok(_) if !failure.is_unreachable => return Err(registry_error(failure.error)),
             Ok(image) if is_intact_and_latest(node, &name, &image.target.digest) => {
-                let failure = failure.error;
-                let status =
-                    format!("Registry unreachable, kept the local image for {familiar}: {failure}");
-                (image.target.digest, status)
+                // Only a digest says without the registry that this is the image that was asked for.
+                if reference.digest.is_none() {
+                    return Err(registry_error(failure.error));
+                }
+                (
+                    image.target.digest,
+                    format!("Image is up to date for {familiar}"),
+                )
             }
             _ => {
                 let target = pull_from_peers(node, &name, platform, &failure, &mut on_progress)?;

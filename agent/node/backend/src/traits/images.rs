@@ -24,8 +24,8 @@ pub trait Images: Handle {
 
 /// The images that nodes pass to each other.
 pub trait SwarmImages: Images {
-    /// Resolves an image name to its latest load in the swarm, or else with a warning to another.
-    fn resolve_image(&self, name: &str) -> later!(Result<(Distribution, Option<String>)>);
+    /// Resolves an image name to its latest load in the swarm.
+    fn resolve_image(&self, name: &str) -> later!(Result<Distribution>);
     /// Fetches an image from another node into the store and reports layer progress to the given
     /// channel. Returns `NotFound` if no node has it. Only managers can resolve a name without a
     /// digest. Dropping the future cancels the transfer unless other callers need the image too.

@@ -30,8 +30,8 @@ impl Images for Node {
 }
 
 impl SwarmImages for Node {
-    async fn resolve_image(&self, name: &str) -> Result<(Distribution, Option<String>)> {
-        self.subsystems.image_sharing.resolve_or_warn(name).await
+    async fn resolve_image(&self, name: &str) -> Result<Distribution> {
+        self.subsystems.image_sharing.resolve_latest(name).await
     }
 
     async fn fetch_image(

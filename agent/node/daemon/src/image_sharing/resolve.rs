@@ -44,7 +44,8 @@ pub(super) struct Sources {
 impl ImageSharing {
     /// Resolves an image name across the cluster.
     pub(super) async fn resolve_image_name(&self, name: &str) -> Result<Distribution> {
-        Ok(self.resolve_or_warn(name).await?.0)
+        let load = self.latest_load(name).await;
+        self.resolve_load(name, load.as_ref()).await
     }
 
     /// Resolves a name whose latest load is not known. Only managers can search all nodes, so a

@@ -288,31 +288,34 @@ impl ImageSharing {
         kept.into_iter().find(is_match)
     }
 
-    /// Resolves a name to its latest load. If no node has that any more, returns another image of
-    /// that name and a warning.
+    /// Resolves a name for a deploy, which means its latest load.
     ///
     /// # Errors
-    /// Returns `No such image`.
-    pub(crate) async fn resolve_or_warn(
+    /// Returns `No such image`, or a conflict if the nodes that are up have only another image of that name.
+    pub(crate) async fn resolve_latest(&self, name: &str) -> Result<Distribution> {
+        let load = self.latest_load(name).await;
+        let found = self.resolve_load(name, load.as_ref()).await?;
+        match load.filter(|load| load.image != found.descriptor.digest && !found.is_cached) {
+            Some(LatestLoad { hostname, .. }) => Err(skep_base::error::Error::conflict(format!(
+                "image {name}: no board that is up has what was last loaded under that name, on \
+                 {hostname}: switch that board on, or load the image again"
+            ))),
+            None => Ok(found),
+        }
+    }
+
+    /// Resolves a name to `load`, or to another image of that name if no node has that any more.
+    pub(super) async fn resolve_load(
         &self,
         name: &str,
-    ) -> Result<(Distribution, Option<String>)> {
-        let load = self.latest_load(name).await;
-        if let Some(load) = &load
+        load: Option<&LatestLoad>,
+    ) -> Result<Distribution> {
+        if let Some(load) = load
             && let Some(found) = self.find_load(name, load).await
         {
-            return Ok((found, None));
+            return Ok(found);
         }
-        let found = self.search_nodes(name).await?;
-        let missed = load.filter(|load| load.image != found.descriptor.digest && !found.is_cached);
-        let warning = missed.map(|LatestLoad { image, hostname, .. }| {
-            format!(
-                "image {name}: using {}, because no node that is up has its latest load, {image} \
-                 on {hostname}: load the image that you want again",
-                found.descriptor.digest
-            )
-        });
-        Ok((found, warning))
+        self.search_nodes(name).await
     }
 
     /// If this node's image of the tag `name` is not the latest load for its platform, returns a

@@ -153,7 +153,7 @@ impl Images for Stub {
 
 impl SwarmImages for Stub {
     unsupported! {
-        async fn resolve_image(&str) -> Result<(Distribution, Option<String>)>;
+        async fn resolve_image(&str) -> Result<Distribution>;
         async fn fetch_image(&str, Option<Platform>, Sender<Transfer>) -> Result<()>;
         async fn fetch_layer(Digest, Option<u64>, Sender<Transfer>) -> Result<()>;
         async fn send_image(&Contact, &str) -> Result<()>;
