@@ -199,7 +199,7 @@ fn what_cannot_run_is_refused_by_its_key() {
         "ipc: none",
         "depends_on: [a]",
         "depends_on: [c]",
-        "volumes_from: [c]",
+        "volumes_from: [nobody]",
         "volumes: ['far:/x']",
         "volumes: ['./x:relative']",
         "logging: {driver: splunk}",

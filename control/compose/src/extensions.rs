@@ -21,6 +21,9 @@ const DEPENDS_KEY: &str = "x-skep-depends";
 /// level.
 const PREFETCH_KEY: &str = "x-skep-prefetch";
 
+/// Marks a service whose `deploy.replicas` comes from a command, and not from its file.
+pub(super) const SCALED_KEY: &str = "x-skep-scaled";
+
 /// The key of a dependency whose restart also restarts the service. Only `skep compose` applies it.
 pub const RESTART_WITH_KEY: &str = "depends_on.restart";
 
@@ -38,6 +41,16 @@ const SCHEDULE_KEYS: &[(&str, &str)] = &[
     ("overlap", OVERLAP_LABEL),
     ("catch_up", CATCH_UP_LABEL),
 ];
+
+impl Service {
+    /// Gives the service the number of containers that a command asks for. Unlike `deploy.replicas` in
+    /// its file, that does not show it to be a server.
+    pub fn scale(&mut self, replicas: u64) {
+        if self.deploy.replicas.replace(replicas).is_none() {
+            self.extensions.set(SCALED_KEY, Value::Bool(true));
+        }
+    }
+}
 
 /// File-level defaults, which a service can override.
 #[derive(Clone, Copy, Default)]

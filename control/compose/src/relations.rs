@@ -4,7 +4,9 @@
 use super::docker_keys::kept_key;
 use super::error::{ComposeError, Position};
 use super::model::{Service, Stack};
+use super::specs::swarm_name;
 use super::value::Dependency;
+use skep_model::VOLUMES_FROM_LABEL;
 use std::collections::{BTreeMap, BTreeSet};
 
 fn error(service: &str, key: &str, message: String) -> ComposeError {
@@ -33,7 +35,9 @@ impl Stack {
     }
 }
 
-/// Gives each service the mounts of those that its `volumes_from` names.
+/// Has each service mount the volumes of those that its `volumes_from` names. The node takes them from
+/// the container, which also has its image's. Those that the file lists become the service's own too, so
+/// that backups and placement know who writes to them.
 pub(super) fn inherit_volumes(stack: &mut Stack) -> Result<(), ComposeError> {
     const KEY: &str = "volumes_from";
     let mut sources: BTreeMap<String, Vec<(String, bool)>> = BTreeMap::new();
@@ -61,19 +65,14 @@ pub(super) fn inherit_volumes(stack: &mut Stack) -> Result<(), ComposeError> {
         .flat_map(|(name, all)| all.iter().map(move |it| (name, it)))
     {
         let mut mounts = stack.services[other].volumes.0.clone();
-        mounts.retain(|it| it.kind != "tmpfs");
-        if mounts.is_empty()
-            || sources.contains_key(other)
-            || mounts.iter().any(|it| it.source.is_empty())
-        {
-            let message = format!(
-                "can share only the named volumes and paths that {other} lists itself: define the \
-                 volume under the top-level volumes, and name it in both services"
-            );
-            return Err(error(name, KEY, message));
-        }
+        mounts.retain(|it| it.kind != "tmpfs" && !it.source.is_empty());
         let service = stack.services.entry(name.clone()).or_default();
         service.extensions.reset(&[kept_key(KEY)]);
+        let labels = &mut service.deploy.labels.0;
+        let list = labels.entry(VOLUMES_FROM_LABEL.to_owned()).or_default();
+        let comma = if list.is_empty() { "" } else { "," };
+        let mode = if *is_read_only { ":ro" } else { "" };
+        *list += &format!("{comma}{}{mode}", swarm_name(other));
         for mut mount in mounts {
             mount.read_only |= is_read_only;
             if service
@@ -127,9 +126,15 @@ pub(super) fn order_starts(stack: &mut Stack) -> Result<(), ComposeError> {
     for (name, service) in &stack.services {
         let modes = [&service.network_mode, &service.pid.0, &service.ipc].into_iter();
         let owners = modes.filter_map(|mode| Some(stack.service_of(mode).ok()?.0));
+        let list = service.deploy.labels.0.get(VOLUMES_FROM_LABEL);
+        let is_listed = |key: &&String| {
+            let mut entries = list.into_iter().flat_map(|list| list.split(','));
+            entries.any(|entry| entry.trim_end_matches(":ro") == swarm_name(key))
+        };
         waiting.insert(
             name,
             owners
+                .chain(stack.services.keys().filter(is_listed))
                 .chain(service.depends_on.0.iter().map(|it| &it.service))
                 .collect(),
         );

@@ -121,7 +121,7 @@ impl LeaderState {
     ) -> Result<Accepted, ApiError> {
         let input = self.plan_input(&context);
         let deploy = match &request {
-            StackRequest::Deploy(deploy) => Some(deploy.clone()),
+            StackRequest::Deploy(deploy) => Some(deploy.as_ref().clone()),
             _ => None,
         };
         let with_point = crate::stack::update_with_point(context.state, &request);

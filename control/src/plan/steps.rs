@@ -17,6 +17,9 @@ enum Kind {
     /// It belongs to a project, does not restart, and nothing uses it. It may still be a server
     /// that never ends, so nothing waits for it without a limit.
     Implied,
+    /// The same, but its file does not even say that it runs once. No rollback repeats it, and nothing
+    /// waits for it, because a worker without `restart` would delay each verdict.
+    Unstated,
 }
 
 impl Kind {
@@ -35,7 +38,11 @@ impl Kind {
         // A one-off is no part of a release.
         let is_implied =
             is_compose(&spec.labels) && !is_one_off(&spec.labels) && runs_once && !is_used;
-        is_implied.then_some(Self::Implied)
+        is_implied.then_some(if spec.labels.contains_key(RESTART_UNSTATED_LABEL) {
+            Self::Unstated
+        } else {
+            Self::Implied
+        })
     }
 }
 
@@ -116,6 +123,9 @@ impl StepJudge<'_> {
     }
 
     fn slot_state(self, slot: &WantedSlot<'_>, kind: Kind) -> StepState {
+        if kind == Kind::Unstated {
+            return StepState::Idle;
+        }
         let Some(latest) = slot.history.latest() else {
             return if slot.task.desired == TaskState::Complete {
                 StepState::Idle

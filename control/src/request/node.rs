@@ -168,7 +168,7 @@ fn stop_single_runs(state: &State, id: &NodeId) -> Vec<Change> {
     let found = services.into_iter().filter_map(|id| state.service(id));
     let stopped = found.filter(is_single_run).flat_map(|service| {
         let mut service = service.clone();
-        service.spec.stop();
+        service.spec.stop_with_node();
         state.revise_service(service)
     });
     stopped.collect()

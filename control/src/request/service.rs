@@ -44,6 +44,21 @@ pub(super) fn create(context: &mut Context<'_>, mut spec: ServiceSpec) -> Outcom
     Ok(accept_revision(context.state, service, warnings))
 }
 
+/// Only a rollback returns to a container that a project has replaced.
+fn mark_new_container(state: &State, changes: &mut [Change]) {
+    for change in changes {
+        if let Change::PutRevision(next) = change
+            && let Some(service) = state.service(&next.service)
+            && let Some(current) = state.revision(&service.id, service.revision)
+            && service.has_lasting_containers()
+            && !next.keeps_containers_of(current)
+        {
+            let labels = &mut next.service_labels;
+            labels.insert(NEW_CONTAINER_LABEL.to_owned(), true.to_string());
+        }
+    }
+}
+
 fn accept_revision(state: &State, mut service: Service, mut warnings: Vec<String>) -> Accepted {
     warnings.extend(replication_warnings(state, &service.spec));
     warnings.extend(crate::volumes::unprotected::warnings(state, &service.spec));
@@ -101,7 +116,7 @@ pub(super) fn update(
     context: &mut Context<'_>,
     name_or_id: &str,
     version: u64,
-    spec: ServiceSpec,
+    mut spec: ServiceSpec,
     rollback: bool,
 ) -> Outcome {
     let current = context.state.find_service(name_or_id)?;
@@ -110,6 +125,7 @@ pub(super) fn update(
     service.spec = if rollback {
         rollback_spec(context.state, current)?
     } else {
+        spec.start_if_forced(&current.spec);
         prepare(context.state, spec, Some(&current.spec))?
     };
     if service.spec.name != current.spec.name {
@@ -162,7 +178,12 @@ pub(super) fn update(
         ));
     }
     let is_unchanged = service == *current;
+    let is_return =
+        context.is_rollback || service.update_state().is_some_and(UpdateState::is_rollback);
     let mut accepted = accept_revision(context.state, service, warnings);
+    if !is_return {
+        mark_new_container(context.state, &mut accepted.changes);
+    }
     if is_unchanged {
         accepted.changes.clear();
     }
@@ -257,6 +278,7 @@ fn prepare(
     if !spec.is_stopped() {
         spec.labels.remove(STOPPED_LABEL);
         spec.labels.remove(RESTORING_LABEL);
+        spec.labels.remove(NODE_REMOVED_LABEL);
     }
     if spec.is_stopped() && spec.mode.replicated.is_none() {
         let managers = state.nodes_managing().map(|node| &node.id);

@@ -277,7 +277,8 @@ fn mounts(container: &ContainerSpec) -> BTreeMap<String, Mount> {
 }
 
 /// The labels that stand for a key of a Compose service.
-const KEY_LABELS: [(&str, &str); 12] = [
+const KEY_LABELS: [(&str, &str); 13] = [
+    (VOLUMES_FROM_LABEL, "volumes_from"),
     (CONTAINER_NAME_LABEL, "container_name"),
     (DEPENDS_LABEL, "depends_on"),
     (RESTART_WITH_LABEL, "depends_on"),
@@ -309,6 +310,8 @@ fn own_labels(spec: &ServiceSpec) -> Labels {
         CONTAINER_OPTIONS_LABEL,
         CREATE_DIRS_LABEL,
         STOPPED_LABEL,
+        NODE_REMOVED_LABEL,
+        RESTART_UNSTATED_LABEL,
         replication::ADOPT_LABEL,
     ];
     let mut labels = spec.labels.clone();

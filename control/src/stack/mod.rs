@@ -109,7 +109,7 @@ pub(crate) fn evaluate(
     match request {
         StackRequest::Deploy(deploy) => {
             let stack = deploy.stack.clone();
-            deploy::run(&mut transaction, evidence, deploy)?;
+            deploy::run(&mut transaction, evidence, *deploy)?;
             data_rollback::accept_data(&mut transaction, &stack);
             update::follow_rollout(&mut transaction, evidence.state, &stack, false)?;
         }

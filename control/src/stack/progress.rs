@@ -369,6 +369,7 @@ impl<'a> Evidence<'a> {
         for part in parts.into_iter().chain(others.map(Assessment::from)) {
             whole.add(part);
         }
+        whole.progress = in_own_words(service, whole.progress);
         if whole.progress.phase == Blocked {
             let mismatch = platforms::mismatch(self.state, spec);
             whole
@@ -635,6 +636,10 @@ impl<'a> Evidence<'a> {
             Some((task.born, attempt))
         });
         match failures.max_by_key(|(born, _)| *born) {
+            // Compose has no updates that pause.
+            Some((_, attempt)) if is_compose(&service.spec.labels) => {
+                in_own_words(service, blame(Failed, attempt))
+            }
             Some((_, attempt)) => ServiceProgress {
                 reason: format!("update {how}: {}", error_of(attempt)),
                 ..blame(Failed, attempt)
@@ -656,6 +661,16 @@ impl<'a> Evidence<'a> {
         Dependency::all(labels).is_ok_and(|all| all.iter().any(is_scheduled_job))
             && tasks.all(|task| task.node.is_none())
     }
+}
+
+/// A project has containers, and no tasks.
+fn in_own_words(service: &Service, mut progress: ServiceProgress) -> ServiceProgress {
+    if is_compose(&service.spec.labels)
+        && let Some(reason) = progress.reason.strip_prefix("task: ")
+    {
+        progress.reason = reason.to_owned();
+    }
+    progress
 }
 
 fn error_of(attempt: &Attempt) -> String {

@@ -66,7 +66,11 @@ impl Rehearsal {
             liveness,
             now: Millis(0),
         };
-        let accepted = evaluate(&mut context, evidence, StackRequest::Deploy(deploy))?;
+        let accepted = evaluate(
+            &mut context,
+            evidence,
+            StackRequest::Deploy(Box::new(deploy)),
+        )?;
         self.state
             .apply(self.state.version() + 1, WallTime(1), accepted.changes);
         match accepted.reply {

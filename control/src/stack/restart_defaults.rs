@@ -39,6 +39,8 @@ pub(super) fn apply(
             }
         }
         task.restart_policy.get_or_insert_default().condition = Some(RestartCondition::None);
+        spec.labels
+            .insert(RESTART_UNSTATED_LABEL.to_owned(), true.to_string());
         let names = ComposeNames::of(&spec.name, &spec.labels).filter(|_| deployed.is_none());
         new.extend(names.map(|names| names.service.to_owned()));
     }

@@ -80,6 +80,17 @@ impl Judge<'_> {
         })
     }
 
+    /// Returns true if there are later operations, and none has changed a service of this one.
+    fn is_left_alone(&self) -> bool {
+        let project: Project = self.view.state.record(self.stack).unwrap_or_default();
+        let all = project.operations.iter();
+        let mut later = all
+            .filter(|later| later.number > self.receipt.number)
+            .peekable();
+        later.peek().is_some()
+            && later.all(|later| later.changed.is_disjoint(&self.receipt.services))
+    }
+
     fn stop(&mut self) -> Outcome {
         self.check_not_ended()?;
         let view = self.view;
@@ -204,6 +215,9 @@ impl Judge<'_> {
         if let Some(failed) = own.filter(|own| own.status == RevisionStatus::Failed) {
             self.status.failed_tasks.extend(failed.failed_task.clone());
             self.add_missed_points(&history);
+            for failure in self.hook_failures() {
+                self.warn(failure);
+            }
             let Some(sequel) = aftermath::sequel(&history, failed) else {
                 let text = format!("rolling back to revision {}", history.rollout.revision);
                 self.wait_for(self.stack, &text, false);
@@ -221,6 +235,9 @@ impl Judge<'_> {
             return Ok(!is_current || !own.is_some_and(is_open));
         }
         if let Some(own) = own.filter(|own| own.status == RevisionStatus::Interrupted) {
+            if self.is_left_alone() {
+                return self.services(NODE_WAIT_MS);
+            }
             return Err(format!("{subject} was interrupted: {}", own.message));
         }
         self.check_not_ended()?;
@@ -349,17 +366,21 @@ impl Judge<'_> {
         }
     }
 
-    /// Says why a service does not do what the operation has asked for.
-    fn breakdown(&self, name: &str, progress: &ServiceProgress) -> String {
+    fn runs_former_container(&self, name: &str) -> bool {
         let state = self.view.state;
-        let still_runs = self.receipt.stopping.iter().any(|id| {
+        self.receipt.stopping.iter().any(|id| {
             let service = state
                 .assignment(id)
                 .and_then(|task| state.service(&task.service));
             service.is_some_and(|service| service.spec.name == name)
                 && self.view.observed.get(id).is_some_and(Observed::is_running)
-        });
-        let outcome = if still_runs {
+        })
+    }
+
+    /// Says why a service does not do what the operation has asked for.
+    fn breakdown(&self, name: &str, progress: &ServiceProgress) -> String {
+        let state = self.view.state;
+        let outcome = if self.runs_former_container(name) {
             "still runs its former container, because the new one does not start"
         } else {
             "does not work"
@@ -393,7 +414,17 @@ impl Judge<'_> {
                 .failed_tasks
                 .extend(progress.failed_task.clone());
             let is_project = self.key_of(&name).is_some();
+            let is_stopping = || {
+                let ended = self.receipt.stopping.iter();
+                let mut ended = ended.filter_map(|id| self.view.state.assignment(id));
+                ended.any(|task| !task.is_live()) && self.runs_former_container(&name)
+            };
             match progress.phase {
+                // Without a revision, the other services are no news.
+                _ if self.receipt.revision.is_none() && !self.receipt.services.contains(&name) => {}
+                Starting if is_project && is_stopping() => {
+                    self.wait_for(&name, "waiting for its containers to stop", true);
+                }
                 Converged if !progress.is_settled => {
                     self.wait_for(&name, "waiting for its containers to stop", true);
                 }

@@ -1,8 +1,8 @@
 //! Starts, stops, restarts, scales and removes a project's services, for the verbs of these names and
 //! for `up`.
 //!
-//! Invariant: the services change together, in one log entry. The planner and each node keep the order
-//! of `depends_on`.
+//! Invariant: the services change together, in one log entry. The planner keeps the order of
+//! `depends_on` for starts, and each node for the stops of its own containers.
 
 use super::*;
 use crate::plan::WantedSlot;
@@ -87,10 +87,27 @@ pub(super) fn run(
     if verb != Verb::Down {
         operations::interrupt_rollout(transaction, evidence, stack, &operation)?;
     }
-    // The tasks of a service that was removed earlier may still run.
     names.retain(|name| verb == Verb::Down || transaction.state().service_named(name).is_some());
+    if verb == Verb::Down && order.removes_all {
+        names.extend(removed_but_running(evidence, stack));
+    }
     operations::record(transaction, stack, operation, names)?;
     order_stops(transaction, evidence, order.stop)
+}
+
+/// Returns the services that an earlier `down` has removed, and whose containers are still stopping.
+fn removed_but_running(evidence: Evidence<'_>, stack: &str) -> impl Iterator<Item = String> {
+    let state = evidence.state;
+    let stopping = state.assignments().filter(move |task| {
+        let is_reachable = |node: &NodeId| !evidence.liveness.is_down(node);
+        state.service(&task.service).is_none()
+            && task.node.as_ref().is_some_and(is_reachable)
+            && evidence.may_have_process(task)
+    });
+    stopping
+        .filter_map(|task| state.revision(&task.service, task.revision))
+        .filter(move |revision| belongs_to(&revision.service_labels, stack))
+        .map(|revision| revision.service_name.clone())
 }
 
 pub(super) fn changed_services(report: &StackReport) -> BTreeSet<String> {
@@ -241,9 +258,11 @@ pub(super) fn complete_up(
             if action == ServiceAction::Start || change.action == ServiceAction::Keep {
                 change.action = action;
             }
-            if action != ServiceAction::Start
-                && restarts_with(&spec.labels).any(|other| recreated.contains(&other))
-            {
+            // Its node stops a container whose namespace has gone, and restarts none that runs once.
+            let is_cut_off = runs_once(&spec.labels, &spec.task_template)
+                && namespace_owners(&spec.labels).any(|owner| recreated.contains(owner));
+            let follows = restarts_with(&spec.labels).any(|other| recreated.contains(&other));
+            if action != ServiceAction::Start && (follows || is_cut_off) {
                 spec.task_template.start_again();
                 change.action = ServiceAction::Restart;
             }
@@ -284,7 +303,10 @@ pub(super) fn order_stops(
         state.require_upgrade("a stop with a signal or a time-out", nodes)?;
         // A node hears of the order with a change of its assignments, and these get no other.
         let stopping = tasks.iter().filter(|task| !task.is_live());
-        transaction.apply(stopping.map(|task| Change::PutAssignment(Box::new((*task).clone()))));
+        transaction.apply(stopping.map(|task| Change::SetDesired {
+            assignment: task.id.clone(),
+            desired: task.desired,
+        }));
     }
     if let Some(receipt) = &mut transaction.report.receipt {
         receipt.stopping = tasks.iter().map(|task| task.id.clone()).collect();

@@ -1,7 +1,7 @@
 //! Resolves the services for which a service's first start waits.
 
 use super::*;
-use skep_model::{Dependency, STACK_LABEL, ServiceSpec, namespace_owners};
+use skep_model::{Dependency, STACK_LABEL, ServiceSpec, task_owners};
 
 /// Returns true if the service waits for itself, through others that have not started either.
 pub(crate) fn waits_for_itself(state: &State, service: &Service) -> bool {
@@ -65,8 +65,8 @@ impl DependencyGraph {
             }
             needed.insert(name);
         }
-        let owners = namespace_owners(&spec.labels);
-        needed.extend(owners.map(|owner| full_name(state, spec, owner)));
+        let owners = task_owners(&spec.labels);
+        needed.extend(owners.map(|owner| full_name(state, spec, &owner)));
         for name in &needed {
             let needs = self.needs.entry(spec.name.clone()).or_default();
             needs.insert(name.clone());

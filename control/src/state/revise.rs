@@ -113,6 +113,10 @@ pub(crate) fn leaves_data(labels: &Labels, target: &str) -> bool {
 fn is_equivalent(current: &Revision, next: &Revision) -> bool {
     let mut next = next.clone();
     keep_equivalent_ports(current, &mut next);
+    if let Some(mark) = current.service_labels.get(NEW_CONTAINER_LABEL) {
+        let labels = &mut next.service_labels;
+        labels.insert(NEW_CONTAINER_LABEL.to_owned(), mark.clone());
+    }
     *current == next
 }
 

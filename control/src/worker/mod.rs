@@ -289,9 +289,13 @@ impl Worker {
         }
         self.admit(&mut set.assignments);
         let mut listed = BTreeSet::new();
+        let mut changed = Vec::new();
         for assigned in set.assignments {
-            listed.insert(assigned.id.clone());
-            self.assign_one(at, assigned);
+            let id = assigned.id.clone();
+            if self.assign_one(at, assigned) {
+                changed.push(id.clone());
+            }
+            listed.insert(id);
         }
         let unlisted: Vec<AssignmentId> = self
             .runs
@@ -299,8 +303,12 @@ impl Worker {
             .filter(|id| !listed.contains(*id))
             .cloned()
             .collect();
-        for id in unlisted {
-            self.retire(at, &id);
+        for id in &unlisted {
+            self.retire(id);
+        }
+        // A run advances only now, because its turn depends on which others are to start or to stop.
+        for id in changed.iter().chain(&unlisted) {
+            self.drive(at, id);
         }
         self.confirm_starts(at);
         self.sync_files();
@@ -352,7 +360,8 @@ impl Worker {
         self.generation = 0;
     }
 
-    fn assign_one(&mut self, at: Moment, assigned: NodeAssignment) {
+    /// Returns true if the assignment is new or has changed.
+    fn assign_one(&mut self, at: Moment, assigned: NodeAssignment) -> bool {
         let id = assigned.id.clone();
         let is_changed = match self.runs.get_mut(&id) {
             Some(run) => run.follow(at.now, &assigned),
@@ -368,12 +377,12 @@ impl Worker {
                 assigned: Box::new(run.assigned().clone()),
             };
             self.out.records.push(record);
-            self.drive(at, &id);
         }
+        is_changed
     }
 
-    /// Removes an assignment that is no longer in the leader's set.
-    fn retire(&mut self, at: Moment, id: &AssignmentId) {
+    /// Marks for removal an assignment that is no longer in the leader's set.
+    fn retire(&mut self, id: &AssignmentId) {
         let Some(run) = self.runs.get_mut(id) else {
             return;
         };
@@ -385,7 +394,6 @@ impl Worker {
             };
             self.out.records.push(record);
         }
-        self.drive(at, id);
     }
 
     /// Handles an event from the executor.

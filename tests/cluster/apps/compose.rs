@@ -4,10 +4,10 @@ use super::up::SERVE;
 use skep_tests::{Background, Owner, run, sample, until};
 use std::process::Command;
 
-const SLEEP: &str = "image: busybox, command: [sleep, 1d], stop_signal: KILL";
+pub(super) const SLEEP: &str = "image: busybox, command: [sleep, 1d], stop_signal: KILL";
 
 /// Returns the owner of a swarm that has the image `busybox`, and of this project.
-fn owner_of(workers: usize, project: &str) -> Owner {
+pub(super) fn owner_of(workers: usize, project: &str) -> Owner {
     let owner = Owner::new(1, workers);
     owner.cluster.load("busybox");
     owner.write("compose.yaml", project);
@@ -52,17 +52,14 @@ secrets: {{key: {{file: key.txt}}}}"
     let fetched = manifests_fetched();
     let unchanged = owner.skep("compose up -d");
     unchanged.ok();
-    assert!(
-        unchanged.err.contains("Unchanged: shop_db, shop_web\n"),
-        "{unchanged}"
-    );
+    assert!(unchanged.err.contains("nothing has changed"), "{unchanged}");
     assert_eq!(manifests_fetched(), fetched);
 
     owner.write(".env", "TOKEN=second-value");
     owner.write("key.txt", "second-secret");
     let plan = owner.skep("compose up -d --dry-run --pull always web");
     plan.ok();
-    for named in ["Recreating service shop_web", "image", "TOKEN", "key"] {
+    for named in ["Recreating shop-web-1", "image", "TOKEN", "key"] {
         assert!(plan.err.contains(named), "{named}: {plan}");
     }
     assert!(
@@ -288,7 +285,8 @@ fn a_key_reaches_the_container_or_refuses_the_deploy() {
 
 #[test]
 fn no_way_to_deploy_empties_a_password_because_dot_env_is_missing() {
-    let service = format!("{SLEEP}, environment: ['URL=db://me:${{PASSWORD}}@db']");
+    let service =
+        format!("{SLEEP}, restart: always, environment: ['URL=db://me:${{PASSWORD}}@db']");
     let owner = owner_of(0, &format!("services: {{db: {{{service}}}}}"));
     owner.write(".env", "PASSWORD=hush");
     owner.skep("compose up -d").ok();
@@ -480,7 +478,7 @@ fn replicas_and_one_offs_share_the_volume_and_a_stop_is_no_change() {
         owner.skep(&format!("compose {verb}")).ok();
     }
     let unchanged = owner.skep("compose up -d");
-    assert!(unchanged.err.contains("Unchanged: shop_app"), "{unchanged}");
+    assert!(unchanged.err.contains("nothing has changed"), "{unchanged}");
     assert_eq!(owner.skep("stack history shop").lines().len(), revisions);
     owner.skep("compose scale app=3").ok();
     for verb in ["exec --index 2", "exec --index 3", "run --rm"] {
@@ -525,13 +523,15 @@ fn a_sidecar_that_restarts_with_its_owner_fails_no_release() {
         format!(
             "services:
   vpn: {{{SLEEP}, environment: [VERSION={version}]}}
-  side: {{{SLEEP}, network_mode: 'service:vpn'}}"
+  side: {{{SLEEP}, restart: always, network_mode: 'service:vpn'}}
+  once: {{{SLEEP}, network_mode: 'service:vpn'}}"
         )
     };
     let owner = owner_of(0, &project(1));
     owner.skep("compose up -d --wait").ok();
     owner.write("compose.yaml", &project(2));
     owner.skep("compose up -d --wait").ok();
+    owner.skep("compose exec once true").ok();
     let tasks = owner.skep("service ps --no-trunc shop_side");
     assert!(
         tasks.ok().contains("whose namespace it had joined"),

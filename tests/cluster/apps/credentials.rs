@@ -58,7 +58,7 @@ fn no_way_of_deploying_packs_a_credential_under_any_name() {
     let mounts = "volumes: ['.:/www:ro', './named.env:/named:ro', /www/modules]";
     owner.write(
         "compose.yaml",
-        &format!("services: {{web: {{image: busybox, {service}, {mounts}}}}}"),
+        &format!("services: {{web: {{image: busybox, restart: always, {service}, {mounts}}}}}"),
     );
     let settings = "/www/fleet/founder/skep.toml /www/fleet/member/skep.toml";
     let files_of = |stack: &str| {

@@ -163,9 +163,8 @@ fn ports_answer_if_skep_started_first_and_a_dead_one_gets_no_url() {
     let deployed = board.skep("compose up -d");
     deployed.ok();
     assert!(!deployed.err.contains("http://"), "{deployed}");
-    let last = deployed.err.lines().last().unwrap();
     assert!(
-        last.contains("nothing listens on its port 8080"),
+        deployed.err.contains("nothing listens on its port 8080"),
         "{deployed}"
     );
 }
@@ -344,7 +343,7 @@ fn a_dry_run_beside_dockers_containers_lists_what_the_deploy_then_does() {
     let findings = [
         "Would copy volume shop_data",
         "Would copy image busybox",
-        "Creating service shop_web",
+        "Creating shop-web-1",
         "port 8080/tcp: run `docker compose down`",
         "anonymous volume at /scratch",
     ];

@@ -7,6 +7,7 @@ mod deltas;
 mod from_docker;
 mod guestbook;
 mod manual;
+mod operations;
 mod project_files;
 mod projects;
 mod redis_cluster;

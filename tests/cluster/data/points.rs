@@ -235,7 +235,7 @@ fn a_nearly_full_card_is_named_before_the_release_changes_anything() {
     let planned = text(&shop.skep("compose up -d --dry-run"));
     assert!(planned.contains(warning), "{planned}");
     let deployed = text(&shop.deploy());
-    let (before, _) = deployed.split_once("converged").expect(&deployed);
+    let (before, _) = deployed.split_once(" is up").expect(&deployed);
     assert!(before.contains(warning), "{deployed}");
 }
 

@@ -249,7 +249,7 @@ fn init_refuses_the_stacks_that_a_new_swarm_would() {
         (
             "networks: [lan]",
             "networks: {lan: {external: true}}",
-            "network lan",
+            "network \"lan\" is declared as external",
         ),
         ("ports: ['80:81']", "", "already in use"),
     ] {

@@ -137,7 +137,7 @@ fn steps_run_once_and_in_order_in_each_release() {
         app["depends_on"] = json!({"setup": {"condition": "service_completed_successfully"}});
         json!({"services": {"db": db, "setup": setup, "app": app, "seed": {"command": format!("echo {release}")}}})
     };
-    let order = || project.sh("app", "echo $(cat /log/order)").ok().to_owned();
+    let order = || project.sh("db", "echo $(cat /log/order)").ok().to_owned();
     project.deploy("--compose", file(1)).ok();
     project.deploy("--compose", file(1)).ok();
     assert_eq!(order(), "db1 setup1 app1");
@@ -155,7 +155,7 @@ fn steps_run_once_and_in_order_in_each_release() {
         "{failed}"
     );
     assert_eq!(order(), "db1 setup1 app1 db2");
-    project.sh("app", "rm /log/fail").ok();
+    project.sh("db", "rm /log/fail").ok();
     project.deploy("--compose", file(2)).ok();
     assert_eq!(order(), "db1 setup1 app1 db2 setup2 app2");
 }
@@ -183,7 +183,9 @@ fn a_failed_release_keeps_its_step_and_names_the_ways_out() {
         };
         let mut app = logging("app", "sleep 1d");
         app["depends_on"] = json!({"setup": {"condition": "service_completed_successfully"}});
-        json!({"services": {"setup": logging("setup", ""), "app": app, "worker": {"command": worker}}})
+        app["restart"] = json!("always");
+        let worker = json!({"command": worker, "restart": "always"});
+        json!({"services": {"setup": logging("setup", ""), "app": app, "worker": worker}})
     };
     let up = "compose up -d --wait";
     project.run(up, file(1, "sleep 1d")).ok();
@@ -208,7 +210,8 @@ fn a_task_follows_the_namespaces_of_its_owner() {
     let file = |release: u8| {
         json!({"x-skep-compose": true, "services": {
         "vpn": {"environment": {"V": release}, "ipc": "shareable"},
-        "app": {"environment": {"V": release}, "command": "sleep 1d", "network_mode": "service:vpn", "ipc": "service:vpn"},
+        "app": {"environment": {"V": release}, "command": "sleep 1d", "restart": "always",
+            "network_mode": "service:vpn", "ipc": "service:vpn"},
         "lone": {"network_mode": "none"}}})
     };
     let check = |when: &str| {

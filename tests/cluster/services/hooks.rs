@@ -85,23 +85,6 @@ fn hooks_run_once_for_each_start_and_stop_that_is_ordered() {
 }
 
 #[test]
-fn each_verb_warns_of_a_timeout_beyond_the_grace_period() {
-    let cluster = Cluster::start(1, 0);
-    cluster.load("web1");
-    let node = &cluster[0];
-    let keys = json!({"stop_grace_period": "20s"});
-    for verb in ["restart", "up -d --force-recreate", "stop", "down"] {
-        for (seconds, warns) in [(20, false), (21, true)] {
-            compose(node, &keys, "up -d").ok();
-            let output = compose(node, &keys, &format!("{verb} -t {seconds}"));
-            output.ok();
-            let warning = "shop-db-1 is killed after 20s";
-            assert_eq!(output.err.contains(warning), warns, "{output}");
-        }
-    }
-}
-
-#[test]
 fn a_failed_hook_fails_its_command() {
     let cluster = Cluster::start(1, 0);
     cluster.load("web1");

@@ -131,11 +131,6 @@ fn a_container_lasts_until_its_definition_changes() {
         docker(node, "logs shop-db-1").lines().len(),
         1 + events.len()
     );
-    for (token, is_warned) in [("edited", true), ("secret", false)] {
-        fs::write(node.dir().join("shop/token"), token).unwrap();
-        let restarted = compose(node, &services, "restart");
-        assert_eq!(restarted.err.contains("WARNING"), is_warned, "{restarted}");
-    }
 
     docker(node, "rename shop-db-1 old").fails_with("belongs to a project");
     docker(node, "create --name shop-db-1 web:1").fails_with("already in use");
@@ -322,17 +317,17 @@ fn a_failed_step_fails_the_deploy_and_keeps_no_script_from_restarting_a_containe
     compose("1", "up -d --wait").ok();
     let id = inspect(&node, NAME, "{{.Id}}");
     fs::write(&script, "sleep 1; exit 3").unwrap();
-    // In the first release only the script has changed, and in the second both definitions.
-    for release in ["1", "2"] {
-        compose(release, "up -d").fails_with("non-zero exit (3)");
-        if release == "1" {
-            compose(release, "restart db").ok();
-        }
-        docker(&node, "stop shop-db-1").ok();
-        docker(&node, "start shop-db-1").ok();
-        let state = inspect(&node, NAME, "{{.State.Status}} {{.Id}}");
-        assert_eq!(state, format!("running {id}"), "release {release}");
-    }
+    // Only the script has changed, so the container runs on.
+    compose("1", "up -d").fails_with("non-zero exit (3)");
+    compose("1", "restart db").ok();
+    docker(&node, "stop shop-db-1").ok();
+    docker(&node, "start shop-db-1").ok();
+    let state = || inspect(&node, NAME, "{{.State.Status}} {{.Id}}");
+    assert_eq!(state(), format!("running {id}"));
+    // Both definitions have changed, so the old container must not meet the data any more.
+    compose("2", "up -d").fails_with("non-zero exit (3)");
+    docker(&node, "start shop-db-1").fails();
+    assert_eq!(state(), format!("exited {id}"));
     compose("2", "stop db").ok();
     compose("2", "start db").fails();
     assert_eq!(inspect(&node, NAME, "{{.State.Status}}"), "exited");

@@ -48,7 +48,7 @@ fn a_dead_site_a_new_card_and_a_twin_are_each_sent_once() {
         .sites("set", "--all --webhook http://$SERVER:9000/hook")
         .ok();
     channel.bundle("shop.1.skep", "sleep 9999", "volumes: ['/data']");
-    channel.sh("sed -i \"s|'/data'|'sales:/data'|\" stack.yml; printf '\\nvolumes: {sales: {}}' >>stack.yml").ok();
+    channel.sh("sed -i \"s|\\['/data'\\]|['sales:/data'], restart: always|\" stack.yml; printf '\\nvolumes: {sales: {}}' >>stack.yml").ok();
     channel.sites("add", "berlin not-installed").ok();
     channel.release_project("-f stack.yml -p shop").ok();
     let board = channel.boot("berlin");

@@ -24,7 +24,7 @@ fn a_site_backs_up_by_its_order_reports_a_failure_and_restores_a_new_card() {
     channel.bundle(
         "shop.1.skep",
         "sleep 9999",
-        "volumes: ['sales:/data']}\nvolumes: {sales: {}",
+        "restart: always, volumes: ['sales:/data']}\nvolumes: {sales: {}",
     );
     channel.sites("add", "berlin paris").ok();
     channel.release_project("-f stack.yml -p shop").ok();

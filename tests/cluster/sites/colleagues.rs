@@ -223,7 +223,7 @@ fn a_directory_of_rclone_becomes_shared_and_then_moves() {
 fn a_project_that_may_lack_a_colleagues_release_is_stopped_once() {
     let channel = Channel::start_shared();
     let write_project = |word: &str| {
-        let service = format!("{{image: busybox, command: [echo, {word}]}}");
+        let service = format!("{{image: busybox, restart: always, command: [echo, {word}]}}");
         channel.write(
             "compose.yaml",
             &format!("{{name: shop, services: {{web: {service}}}}}"),

@@ -38,7 +38,7 @@ fn start() -> (Channel, Node) {
     let channel = Channel::start_shared();
     channel.write(
         "compose.yaml",
-        "{name: shop, services: {web: {image: busybox, init: true, command: [sleep, 1d], \
+        "{name: shop, services: {web: {image: busybox, init: true, restart: always, command: [sleep, 1d], \
          secrets: [token], volumes: ['sales:/data']}}, secrets: {token: {file: shops/token}}, volumes: {sales: {}}}",
     );
     channel.write("shops/token", "of the project");

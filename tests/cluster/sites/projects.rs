@@ -88,7 +88,7 @@ fn a_project_reaches_a_site_without_its_passwords_in_the_channel() {
 
     channel.write(
         "compose.yaml",
-        "{name: shop, services: {web: {image: busybox, volumes: ['./.env:/.env:ro']}}}",
+        "{name: shop, services: {web: {image: busybox, restart: always, volumes: ['./.env:/.env:ro']}}}",
     );
     channel
         .release_project("")
@@ -104,7 +104,7 @@ fn a_project_reaches_a_site_without_its_passwords_in_the_channel() {
 
     channel.write(
         "compose.yaml",
-        "{name: mon, services: {graphs: {image: busybox}}}",
+        "{name: mon, services: {graphs: {image: busybox, restart: always}}}",
     );
     channel
         .release_project("")

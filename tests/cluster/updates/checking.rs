@@ -7,8 +7,8 @@ const SERVES: &str = "exec sleep 1d";
 fn project(more: &str) -> String {
     format!(
         "services:
-  app: {{image: 'IMAGE', pull_policy: every_5s, stop_signal: KILL, deploy: {{update_config: {{monitor: 1s}}}}}}
-  worker: {{image: 'IMAGE', stop_signal: KILL, deploy: {{update_config: {{monitor: 1s}}}}}}
+  app: {{image: 'IMAGE', restart: always, pull_policy: every_5s, stop_signal: KILL, deploy: {{update_config: {{monitor: 1s}}}}}}
+  worker: {{image: 'IMAGE', restart: always, stop_signal: KILL, deploy: {{update_config: {{monitor: 1s}}}}}}
 {more}"
     )
 }

@@ -139,7 +139,7 @@ impl Owner {
     }
 
     pub(super) fn deploy(&mut self, release: &StackDeploy) -> bool {
-        self.request(StackRequest::Deploy(release.clone()))
+        self.request(StackRequest::Deploy(Box::new(release.clone())))
     }
 
     fn roll_back(&mut self, revision: Option<u64>) {

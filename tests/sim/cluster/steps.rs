@@ -1,7 +1,7 @@
 //! Fails releases of a project with a migration, while the leader changes.
 //!
 //! - Each release's step runs once, and no other service's failure ends it.
-//! - Nothing starts on a step that has failed.
+//! - Nothing starts on a step that has failed, and its changed dependant stays stopped.
 //! - The leader takes back neither a step that has started nor its dependant, but all the rest.
 
 use super::params::Params;
@@ -70,7 +70,7 @@ impl Witness {
     }
 
     /// Runs until the current revision has this status, and exactly these containers run.
-    fn settle(&mut self, status: RevisionStatus, expected: [&str; 2]) {
+    fn settle(&mut self, status: RevisionStatus, expected: &[&str]) {
         for _ in 0..TIMEOUT_MS / 1_000 {
             self.run(1_000);
             let current = self.owner.history().current().map(|current| current.status);
@@ -104,7 +104,7 @@ fn a_step_runs_once_and_the_leader_does_not_undo_it() {
                 started: BTreeMap::new(),
             };
             assert!(witness.owner.deploy(&release(1, "batch", "ok")));
-            witness.settle(RevisionStatus::Deployed, ["web1", "worker1"]);
+            witness.settle(RevisionStatus::Deployed, &["web1", "worker1"]);
 
             assert!(witness.owner.deploy(&release(2, "batch", "crashing")));
             let delay_ms = witness.owner.cluster.rng.below(8_000);
@@ -113,10 +113,10 @@ fn a_step_runs_once_and_the_leader_does_not_undo_it() {
             witness.owner.cluster.isolate(leader);
             witness.run(4_000);
             witness.owner.cluster.heal();
-            witness.settle(RevisionStatus::Failed, ["web2", "worker1"]);
+            witness.settle(RevisionStatus::Failed, &["web2", "worker1"]);
 
             assert!(witness.owner.deploy(&release(3, "crashing", "ok")));
-            witness.settle(RevisionStatus::Failed, ["web2", "worker1"]);
+            witness.settle(RevisionStatus::Failed, &["worker1"]);
             witness.run(5_000);
 
             for argument in ["migrate1", "migrate2", "migrate3", "web1", "web2"] {

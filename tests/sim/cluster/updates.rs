@@ -166,7 +166,7 @@ impl Updater {
         let answer = match restore.as_ref().and_then(DataRestore::step) {
             None => return,
             Some(RestoreStep::Deploy(_)) => {
-                let deploy = StackRequest::Deploy(project(&self.backup));
+                let deploy = StackRequest::Deploy(Box::new(project(&self.backup)));
                 if !self.submit(Request::Stack(Box::new(deploy))) {
                     return;
                 }

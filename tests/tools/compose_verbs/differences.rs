@@ -2,7 +2,6 @@
 //! nothing that has ceased to be true.
 
 use super::pair::{Outcome, Pair};
-use serde_json::json;
 
 const MANUAL: &str = include_str!("../../../docs/reference/compose.md");
 
@@ -40,18 +39,6 @@ const DIFFERENCES: &[Difference] = &[
         keys: "IDLE",
         commands: &["up -d", "up -d --force-recreate", "logs --no-log-prefix"],
         is_skeps: |outcome| outcome.output == ["started", "started"],
-    },
-    Difference {
-        subject: "`-t` above `stop_grace_period`",
-        keys: r#"stop_grace_period: 1s, command: [sh, -c, 'trap "sleep 9; exit 0" TERM; sleep 1d & wait']"#,
-        commands: &["up -d", "stop -t 60"],
-        is_skeps: |outcome| outcome.containers["shop-web-1"]["code"] == json!(137),
-    },
-    Difference {
-        subject: "`stop` of a global service or a job",
-        keys: "command: [sleep, 1d], stop_signal: KILL, deploy: {mode: global}",
-        commands: &["up -d", "stop"],
-        is_skeps: |outcome| outcome.code == 1,
     },
     Difference {
         subject: "an exited container of `run`",

@@ -185,6 +185,9 @@ impl<'a> Screen<'a> {
             if self.look(&mut follower)? {
                 silent_since = wait::now();
             }
+            let Some(pause) = follower.pause() else {
+                return Ok(Some(()));
+            };
             if wait::now() - silent_since >= REMINDER_INTERVAL && !self.is_quiet {
                 exit::warn(&format!(
                     "Still waiting: {}",
@@ -192,9 +195,6 @@ impl<'a> Screen<'a> {
                 ));
                 silent_since = wait::now();
             }
-            let Some(pause) = follower.pause() else {
-                return Ok(Some(()));
-            };
             wait.set_interval(pause);
             Ok(None)
         })?;

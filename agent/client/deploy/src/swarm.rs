@@ -56,7 +56,11 @@ pub fn nodes(client: &Client) -> CliResult<Vec<Node>> {
 
 /// Makes a node that is in no swarm the first of a new one, and lists it.
 pub fn found_swarm(client: &Client) -> CliResult<Vec<Node>> {
-    client.init_implied_swarm()?;
+    match client.init_implied_swarm() {
+        // The first deploy of another project has founded it meanwhile.
+        Err(error) if error.status == Some(503) && !is_lone_node(client)? => return nodes(client),
+        result => result?,
+    }
     exit::warn(
         "This board was in no fleet, and has founded its own. `skep swarm join-token worker` adds others.",
     );

@@ -218,6 +218,13 @@ fn host_config(spec: &ServiceSpec) -> HostConfig {
             .unwrap_or_else(|| network_mode(spec)),
         pid_mode: label_value(PID_LABEL),
         ipc_mode: label_value(IPC_LABEL),
+        // The executor finds the container of each service.
+        volumes_from: skep_model::volume_owners(&spec.labels)
+            .map(|owner| {
+                let mode = if owner.is_read_only { "ro" } else { "" };
+                format!("{OWNER_PREFIX}{}:{mode}", owner.service)
+            })
+            .collect(),
         privileged: is_privileged(&spec.labels),
         // Invalid values were rejected when the spec was submitted.
         devices: DeviceMapping::of_service(&spec.labels).unwrap_or_default(),

@@ -121,6 +121,10 @@ impl SpecBuilder<'_> {
             || !service.expose.is_empty()
             || has_check
             || service.deploy.replicas.is_some()
+                && service
+                    .extensions
+                    .get(crate::extensions::SCALED_KEY)
+                    .is_none()
             || super::host_namespaces::uses_host_network(service)
             || service.networks.0.keys().any(is_on_lan)
             || is_joined;

@@ -87,6 +87,8 @@ pub const TABLE: &[Label] = &[
     label(Service, STOPPED_LABEL, "=2", "With 0 replicas, the service is stopped, and gets this many when it is started")
         .details("`skep compose stop` sets it"),
     label(Service, RESTORING_LABEL, "=true", ""),
+    label(Service, RESTART_UNSTATED_LABEL, "=true", ""),
+    label(Service, NODE_REMOVED_LABEL, "=true", ""),
     label(Service, STOP_ORDER_LABEL, "={}", ""),
     label(Service, RESTART_WITH_LABEL, "=db", ""),
     label(Service, ONE_OFF_LABEL, "=web", ""),
@@ -96,6 +98,8 @@ pub const TABLE: &[Label] = &[
     label(Service, HOOKS_LABEL, "={}", ""),
     label(Service, HOOKS_OF_LABEL, "=ls17e9vrtoku", ""),
     label(Service, JOB_RUN_LABEL, "=true", ""),
+    label(Service, VOLUMES_FROM_LABEL, "=db:ro", ""),
+    label(Service, NEW_CONTAINER_LABEL, "=true", ""),
     label(Service, TAKES_OVER_LABEL, "=4fa6e0f0c678", ""),
     label(Service, LEAVE_DATA_LABEL, "=/data", "Let the mount with this target get another source, and start without its data")
         .details("A list with commas. For a renamed service, it names the old volume. See [data](failures.md#data)"),

@@ -26,6 +26,10 @@ pub const LEAVE_DATA_LABEL: &str = "skep.leave-data";
 pub const DATA_OVERLAP_LABEL: &str = "skep.overlap";
 /// Begins a namespace's mode that names its *owner*: the service whose namespace is joined.
 pub const OWNER_PREFIX: &str = "service:";
+/// The leader adds it to a service that runs once only because its file names no restart policy.
+pub const RESTART_UNSTATED_LABEL: &str = "skep.restart-unstated";
+/// Lists the services of the same stack whose volumes a service mounts, each as `NAME` or `NAME:ro`.
+pub const VOLUMES_FROM_LABEL: &str = "skep.volumes-from";
 
 /// Marks a *one-off*: a service that runs one command of `compose run`, and belongs to no revision
 /// of its stack. The value names the service whose settings it has.
@@ -42,14 +46,12 @@ pub fn is_one_off(labels: &Labels) -> bool {
 }
 
 /// Returns the full names of the services that a service of a stack waits for, or whose namespaces
-/// it joins.
+/// or volumes it shares.
 pub fn needed_services(labels: &Labels) -> Vec<String> {
     let stack = labels.get(STACK_LABEL).map_or("", String::as_str);
     let awaited = Dependency::all(labels).unwrap_or_default().into_iter();
     let awaited = awaited.map(|dependency| format!("{stack}_{}", dependency.service));
-    awaited
-        .chain(namespace_owners(labels).map(str::to_owned))
-        .collect()
+    awaited.chain(task_owners(labels)).collect()
 }
 
 /// Returns each port that the value of [`EXPOSE_LABEL`] names, as `3000/tcp`.
@@ -111,6 +113,34 @@ pub fn restarts_with(labels: &Labels) -> impl Iterator<Item = String> {
 pub fn namespace_owners(labels: &Labels) -> impl Iterator<Item = &str> {
     let modes = [NETWORK_MODE_LABEL, PID_LABEL, IPC_LABEL].into_iter();
     modes.filter_map(|label| labels.get(label)?.strip_prefix(OWNER_PREFIX))
+}
+
+/// A service whose volumes another mounts.
+pub struct VolumeOwner {
+    /// The full name.
+    pub service: String,
+    pub is_read_only: bool,
+}
+
+pub fn volume_owners(labels: &Labels) -> impl Iterator<Item = VolumeOwner> {
+    let stack = labels.get(STACK_LABEL).map_or("", String::as_str);
+    let list = labels.get(VOLUMES_FROM_LABEL).into_iter();
+    list.flat_map(|list| list.split(',')).map(move |entry| {
+        let key = entry.strip_suffix(":ro");
+        VolumeOwner {
+            service: format!("{stack}_{}", key.unwrap_or(entry)),
+            is_read_only: key.is_some(),
+        }
+    })
+}
+
+/// Returns the full names of the services on whose node a service must run, because it shares their
+/// namespaces or their volumes.
+pub fn task_owners(labels: &Labels) -> impl Iterator<Item = String> {
+    let of_volumes = volume_owners(labels).map(|owner| owner.service);
+    namespace_owners(labels)
+        .map(str::to_owned)
+        .chain(of_volumes)
 }
 
 /// The names that Compose gives a container.

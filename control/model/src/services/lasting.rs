@@ -11,6 +11,10 @@ pub const TAKES_OVER_LABEL: &str = "skep.takes-over";
 /// The leader adds it to the assignment of a project's job, each run of which starts afresh.
 pub const JOB_RUN_LABEL: &str = "skep.job-run";
 
+/// The leader adds it to a revision that is no rollback and changes the container. Its tasks leave an
+/// earlier container of the same definition alone, because the files in that are stale.
+pub const NEW_CONTAINER_LABEL: &str = "skep.new-container";
+
 /// The containers that a slot keeps, whatever the history limit: its current one, and the one to which
 /// a rollback returns.
 pub const LASTING_CONTAINERS_MAX: usize = 2;

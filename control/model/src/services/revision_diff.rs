@@ -22,6 +22,7 @@ pub fn compare(old: &Revision, new: &Revision) -> Difference {
             PID_LABEL,
             IPC_LABEL,
             NETWORK_MODE_LABEL,
+            VOLUMES_FROM_LABEL,
             STORE_LABEL,
         ];
         let values = labels.map(|label| rev.service_labels.get(label).cloned());

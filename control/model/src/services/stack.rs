@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 /// A change of a whole stack. It is committed in one log entry, or refused.
 #[derive(Clone, Debug)]
 pub enum StackRequest {
-    Deploy(StackDeploy),
+    Deploy(Box<StackDeploy>),
     /// Returns to a revision, by default the one before the current.
     Rollback {
         stack: String,

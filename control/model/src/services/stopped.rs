@@ -12,6 +12,8 @@ pub const STOPPED_LABEL: &str = "skep.stopped";
 pub const RESTORING_LABEL: &str = "skep.stopped-by-restore";
 /// Does the same for a global service, which has no replicas. No node meets it.
 const RESTORING_CONSTRAINT: &str = "node.id==stopped-by-restore";
+/// Marks a service that runs once, and that the leader has stopped with the removal of its node.
+pub const NODE_REMOVED_LABEL: &str = "skep.stopped-by-removal";
 
 impl ServiceSpec {
     /// Returns the replicas of a stopped service before its stop, and `None` for any other.
@@ -51,6 +53,23 @@ impl ServiceSpec {
             self.set_replicas(replicas);
         }
         self.labels.remove(STOPPED_LABEL);
+    }
+
+    /// Stops a service whose work would otherwise be repeated on another node.
+    pub fn stop_with_node(&mut self) {
+        self.stop();
+        self.labels
+            .insert(NODE_REMOVED_LABEL.to_owned(), true.to_string());
+    }
+
+    /// Undoes [`Self::stop_with_node`] if this spec forces an update of `before`. Its owner has not
+    /// stopped the service, and now asks for another run.
+    pub fn start_if_forced(&mut self, before: &Self) {
+        if self.task_template.force_update != before.task_template.force_update
+            && self.labels.remove(NODE_REMOVED_LABEL).is_some()
+        {
+            self.start();
+        }
     }
 
     /// Stops a service, and records in it that a restore has done so. A job stays as it is, because an

@@ -26,7 +26,7 @@ fn order(verb: Verb, keys: &str, stop: StopOrder) -> Request {
 
 fn up(mut deploy: StackDeploy) -> Request {
     deploy.options.up.get_or_insert_default();
-    Request::Stack(Box::new(StackRequest::Deploy(deploy)))
+    Request::Stack(Box::new(StackRequest::Deploy(Box::new(deploy))))
 }
 
 fn report_of(reply: Result<RequestReply, ApiError>) -> StackReport {
@@ -204,6 +204,19 @@ fn the_order_to_stop_carries_its_time_or_its_signal() {
     let (_, step) = last_step(Verb::Kill, kill);
     assert!(matches!(step, Some(Step::Signal { .. })), "{step:?}");
 
+    let term = StopOrder {
+        signal: Some(StopSignal::Term),
+        ..StopOrder::default()
+    };
+    let (mut board, _) = last_step(Verb::Kill, term);
+    board.node.now = board.node.now.plus(10_000);
+    board.node.input(Input::Wake);
+    let steps = &board.node.steps;
+    assert!(
+        matches!(steps[..], [Step::Stop { grace_ms: 0, .. }]),
+        "{steps:?}"
+    );
+
     // The container ignores the first stop.
     let (mut board, _) = last_step(Verb::Stop, StopOrder::within(Some(-1)));
     board.send(order(Verb::Kill, "db", kill));
@@ -229,6 +242,44 @@ fn an_operation_that_another_ends_says_so() {
         status(&board.node, &stop).failure.unwrap(),
         "the stop of shop was interrupted: another command has started shop_worker"
     );
+}
+
+#[test]
+fn a_worker_without_restart_delays_no_rollback() {
+    let release = |web, worker| {
+        let mut deploy = project(&[("web", web, ""), ("worker", worker, "")]);
+        deploy.services[1].task_template.container_spec.args = vec!["work".into()];
+        deploy.options.without_restart.insert("shop_worker".into());
+        deploy
+    };
+    let mut board = Board::running(release("web1", "worker1"));
+    board.deploy(release("crash-after-1", "worker2"), 90);
+    assert_eq!(board.running_images(), ["web1", "worker2"]);
+}
+
+#[test]
+fn a_deploy_of_other_services_ends_no_operation() {
+    let mut board = Board::running(project(&[("db", "db1", "")]));
+    let mut deploy_alone = |row| {
+        let mut deploy = project(&[row]);
+        deploy.options.prune = false;
+        board.send(up(deploy))
+    };
+    let first = deploy_alone(("web", "web1", ""));
+    deploy_alone(("worker", "worker1", ""));
+    board.run(10);
+    let status = status(&board.node, &first);
+    assert!(status.is_done, "{:?}", status.failure);
+}
+
+#[test]
+fn a_second_down_waits_for_the_containers_that_the_first_is_stopping() {
+    let mut board = Board::running(project(&[("db", "db1", "")]));
+    board.operate(Verb::Down, "db");
+    let second = board.operate(Verb::Down, "nothing");
+    assert!(!status(&board.node, &second).is_done);
+    board.run(10);
+    assert!(status(&board.node, &second).is_done);
 }
 
 #[test]
@@ -262,7 +313,7 @@ fn the_changed_dependants_of_a_step_stop_before_it_starts_unless_they_start_firs
         let release = |images| {
             let mut deploy = shop(images);
             let web = &mut deploy.services[2];
-            web.set_replicas(2);
+            web.mode.replicated = Some(ReplicatedService { replicas: Some(2) });
             web.update_config.get_or_insert_default().parallelism = 1;
             web.update_config.get_or_insert_default().order = order.into();
             deploy
@@ -412,7 +463,7 @@ fn work_that_runs_once_is_not_repeated_after_its_board_has_died() {
     for has_completed in [true, false] {
         let (mut net, home) = payment_on_the_leader();
         if has_completed {
-            assert!(net.exit_only_task(home, 0));
+            assert!(!net.exit_only_task(home, 0));
             net.run(1_000);
         }
         net.power_off(home);
@@ -454,4 +505,34 @@ fn a_stop_that_no_board_confirms_is_no_success() {
             "{verb:?}: {failure}"
         );
     }
+}
+
+#[test]
+fn the_removal_of_its_board_repeats_no_work_but_a_forced_update_does() {
+    let (mut net, home) = payment_on_the_leader();
+    net.power_off(home);
+    net.run(60_000);
+    net.change_role(home, NodeRole::Worker).unwrap();
+    net.run(10_000);
+    let removal = Request::NodeRemove {
+        node: super::net::id(home).to_string(),
+        force: true,
+    };
+    net.request(removal).unwrap();
+    net.run(10_000);
+    assert_eq!(running_tasks(&net), 0);
+
+    let leader = net.leader();
+    let service = net.node(leader).service("shop_pay");
+    let mut spec = service.spec;
+    spec.task_template.force_update += 1;
+    let update = Request::ServiceUpdate {
+        service: service.id.to_string(),
+        version: service.meta.version.index,
+        spec: Box::new(spec),
+        rollback: false,
+    };
+    net.request(update).unwrap();
+    net.run(10_000);
+    assert_eq!(running_tasks(&net), 1);
 }

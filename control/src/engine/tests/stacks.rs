@@ -23,7 +23,8 @@ impl TestNode {
     }
 
     pub(super) fn deploy_stack(&mut self, release: StackDeploy) {
-        self.change_stack(StackRequest::Deploy(release)).unwrap();
+        self.change_stack(StackRequest::Deploy(Box::new(release)))
+            .unwrap();
     }
 
     pub(super) fn revisions(&self) -> Vec<RevisionStatus> {
@@ -190,7 +191,7 @@ fn a_full_history_refuses_only_a_deploy_that_relies_on_it() {
         .insert("a".into(), "\u{1}".repeat(3 << 19));
     let mut guarded = large.clone();
     guarded.options.rollback_on_failure = true;
-    node.change_stack(StackRequest::Deploy(guarded))
+    node.change_stack(StackRequest::Deploy(Box::new(guarded)))
         .unwrap_err();
     node.deploy_stack(large);
     assert_eq!(node.engine.state.services().count(), 1);

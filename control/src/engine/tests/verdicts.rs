@@ -360,7 +360,7 @@ fn only_an_admin_deploys_a_lower_release() {
         let mut deploy = release(file);
         deploy.options.release = ReleaseNumber::of_file(file);
         deploy.options.is_unattended = is_unattended;
-        let outcome = node.change_stack(StackRequest::Deploy(deploy));
+        let outcome = node.change_stack(StackRequest::Deploy(Box::new(deploy)));
         assert_eq!(outcome.is_ok(), is_taken, "{file}: {outcome:?}");
     }
 }

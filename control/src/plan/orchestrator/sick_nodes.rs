@@ -78,7 +78,7 @@ fn can_move(
 ) -> bool {
     let input = pass.input;
     let labels = &service.spec.labels;
-    if namespace_owners(labels).next().is_some() || volumes::has_replicated(input.state, service) {
+    if task_owners(labels).next().is_some() || volumes::has_replicated(input.state, service) {
         return false;
     }
     let is_sticky =

@@ -1,19 +1,28 @@
-//! Places a task that joins another service's namespace on the node of that *owner*.
+//! Places a task that shares another service's namespace or volumes on the node of that *owner*.
 
 use super::data::{Tie, ties};
 use super::{Group, NodeLoads};
 use crate::plan::*;
 
-/// Returns the nodes on which a task of `owner` runs that is not about to be replaced.
-fn steady_nodes<'a>(input: PlanInput<'a>, owner: &str) -> Vec<&'a NodeId> {
-    let Some(owner) = input.state.service_named(owner) else {
+struct Owner {
+    service: String,
+    /// A container that has exited has no namespaces, but still has its volumes.
+    must_run: bool,
+}
+
+/// Returns the nodes with a task of `owner` that can be shared, and is not about to be replaced.
+fn steady_nodes<'a>(input: PlanInput<'a>, owner: &Owner) -> Vec<&'a NodeId> {
+    let is_shareable = |observed: &Observed| {
+        observed.is_active() || !owner.must_run && observed.state() == TaskState::Complete
+    };
+    let Some(owner) = input.state.service_named(&owner.service) else {
         return Vec::new();
     };
     let mut comparer = RevisionComparer::default();
     let is_paused = owner.update_state().is_some_and(UpdateState::is_paused);
     let steady = input.state.assignments_of(&owner.id).filter(|task| {
         task.is_live()
-            && input.observed(task).is_some_and(Observed::is_active)
+            && input.observed(task).is_some_and(is_shareable)
             && !input.is_on_down_node(task)
             && !input.is_draining(task)
             && (is_paused || comparer.matches(input.state, owner, task))
@@ -21,16 +30,21 @@ fn steady_nodes<'a>(input: PlanInput<'a>, owner: &str) -> Vec<&'a NodeId> {
     steady.filter_map(|task| task.node.as_ref()).collect()
 }
 
-fn owners<'a>(input: PlanInput<'a>, task: &Assignment) -> impl Iterator<Item = &'a str> {
-    let revision = input.state.revision(&task.service, task.revision);
-    revision
-        .into_iter()
-        .flat_map(|it| namespace_owners(&it.service_labels))
+fn owners(input: PlanInput<'_>, task: &Assignment) -> Vec<Owner> {
+    let Some(revision) = input.state.revision(&task.service, task.revision) else {
+        return Vec::new();
+    };
+    let labels = &revision.service_labels;
+    let owner = |service: String| Owner {
+        must_run: namespace_owners(labels).any(|name| name == service),
+        service,
+    };
+    task_owners(labels).map(owner).collect()
 }
 
 /// Returns true if an owner runs, but no longer on the task's node.
 pub(crate) fn has_owner_left(input: PlanInput<'_>, task: &Assignment) -> bool {
-    owners(input, task).any(|owner| {
+    owners(input, task).iter().any(|owner| {
         let nodes = steady_nodes(input, owner);
         !nodes.is_empty()
             && nodes
@@ -50,16 +64,24 @@ pub(super) fn home(
     task: &Assignment,
 ) -> Result<Option<usize>, String> {
     let input = pass.input;
-    let Some(first) = owners(input, task).next() else {
+    let owners = owners(input, task);
+    let Some(first) = owners.first() else {
         return Ok(None);
     };
     let mut nodes = steady_nodes(input, first);
-    for owner in owners(input, task) {
+    let first = &first.service;
+    for owner in &owners {
         let steady = steady_nodes(input, owner);
         nodes.retain(|node| steady.contains(node));
         if nodes.is_empty() {
+            let shared = if owner.must_run {
+                "namespace it joins"
+            } else {
+                "volumes it mounts"
+            };
             return Err(format!(
-                "waits for service {owner}, whose namespace it joins"
+                "waits for service {}, whose {shared}",
+                owner.service
             ));
         }
     }
@@ -74,7 +96,7 @@ pub(super) fn home(
             if input.is_sticky(task) && !volumes::has_replicated(input.state, group.service) =>
         {
             return Err(format!(
-                "its data is on {}, but it joins a namespace of service {first}: constrain that to the same node",
+                "its data is on {}, but it must run beside service {first}: constrain that to the same node",
                 own.display_name()
             ));
         }

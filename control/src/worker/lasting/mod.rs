@@ -78,7 +78,10 @@ impl Worker {
     fn container_to_take_over(&self, id: &AssignmentId, task: &TaskId) -> Option<ContainerId> {
         let run = self.runs.get(id)?;
         let own = run.assigned();
-        let uses = self.latest_uses(&run.slot(), |attempt| attempt.task != *task);
+        let mut uses = self.latest_uses(&run.slot(), |attempt| attempt.task != *task);
+        if own.service_labels.contains_key(NEW_CONTAINER_LABEL) {
+            uses.truncate(1);
+        }
         let mut is_latest = true;
         let suitable = uses.into_iter().find(|used| {
             if !own.keeps_container_of(used.assigned) {

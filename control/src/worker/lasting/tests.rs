@@ -309,3 +309,21 @@ fn a_replaced_container_cannot_be_started_and_goes_with_its_service() {
     board.assign(Vec::new());
     assert_eq!(board.containers, BTreeMap::new());
 }
+
+#[test]
+fn a_deploy_of_an_earlier_definition_gets_a_new_container() {
+    let mut board = Board::running(first(TaskState::Running));
+    let stale = board.running_containers();
+    let second = |desired| assignment("second", 2, desired, "app:2");
+    board.assign(vec![first(TaskState::Shutdown), second(TaskState::Running)]);
+    let mut again = assignment("again", 3, TaskState::Running, "app:1");
+    let labels = &mut again.service_labels;
+    labels.insert(NEW_CONTAINER_LABEL.into(), "true".into());
+    let ended = [first(TaskState::Shutdown), second(TaskState::Shutdown)];
+    board.assign([&ended[..], &[again]].concat());
+    let fresh = board.running_containers();
+    assert!(fresh.len() == 1 && fresh != stale, "{fresh:?}");
+    board.exit(1);
+    board.wait();
+    assert_eq!(board.running_containers(), fresh);
+}

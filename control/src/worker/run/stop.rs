@@ -37,6 +37,8 @@ impl Run {
         let own = Millis(0).plus_nanos(container.stop_grace_period.unwrap_or(GRACE_NANOS));
         let grace_ms = match self.stop_order.signal {
             Some(StopSignal::Kill) => 0,
+            // It has had its signal and its time.
+            Some(StopSignal::Term) if self.stop_state.signal.is_some() => 0,
             _ => self.stop_order.timeout_ms().unwrap_or(own.0),
         };
         if self.is_isolated {
@@ -61,11 +63,11 @@ impl Run {
     /// Returns the step that sends a signal. A process that outlasts its grace period gets a `Stop`.
     pub(super) fn signal(&mut self, now: Millis, task: TaskId, signal: StopSignal) -> Step {
         self.is_stopping = true;
-        self.stop_state.signal = Some(signal);
         self.stop_state.deadline = now.plus(match signal {
             StopSignal::Term => self.grace_ms(),
             StopSignal::Kill => STOP_MARGIN_MS,
         });
+        self.stop_state.signal = Some(signal);
         Step::Signal { task, signal }
     }
 

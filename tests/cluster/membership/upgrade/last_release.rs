@@ -104,13 +104,13 @@ fn a_swarm_of_0_5_0_upgrades_itself_under_load() {
 /// An owner upgrades the laptop and the board on different days.
 #[test]
 #[ignore = "needs the binary of 0.5.0 in SKEP_RELEASED_BIN"]
-fn either_client_deploys_a_project_to_either_node() {
+fn either_client_deploys_a_project_to_an_upgraded_node() {
     let released = skep_released();
     let current = skep();
     let mut shop = Shop::open(&released);
     let database = shop.containers("db");
-    shop.release(&current, 3);
-    shop.wait_for_release(3);
+    shop.run(&current, "compose up -d")
+        .fails_with("skep swarm upgrade");
 
     shop.board.upgrade(&current);
     for (client, number) in [(&released, 4), (&current, 5)] {

@@ -58,7 +58,7 @@ pub fn deploy(
     }
     // A restricted worker passes the bundle on, and the leader checks its own version.
     match client.operation_status("any", &StatusQuery::default()) {
-        Err(error) if error.is_not_found() => check_operable(client)?,
+        Err(error) if error.status != Some(403) => check_operable(client)?,
         _ => {}
     }
     let mut screen = Screen::new(client, request.is_quiet);

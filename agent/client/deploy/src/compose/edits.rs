@@ -100,7 +100,7 @@ impl SentEdits<'_> {
                 .as_ref()
                 .is_some_and(|path| Path::new(path).is_file());
             if is_file && mounted.contains(&(file.kind, file.spec.name.as_str())) {
-                file.spec.data = skep_project::read_content(&mut file)?;
+                file.spec.data = skep_project::read_content(&file)?;
                 match file.kind {
                     FileKind::Secret => request.secrets.push(file_body(&file)),
                     FileKind::Config => request.configs.push(file_body(&file)),

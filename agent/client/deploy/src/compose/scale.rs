@@ -55,7 +55,7 @@ pub(super) fn set_scales(project: &mut Project, scales: &[Scale]) -> CliResult {
             )
             .into());
         }
-        service.deploy.replicas = Some(*replicas);
+        service.scale(*replicas);
     }
     Ok(())
 }

@@ -388,7 +388,7 @@ fn check_namespace_owners(
         let is_absent = |name: &String| !services.contains(name) && target.service(name).is_none();
         if let Some(owner) = needed_services(&labels).into_iter().find(is_absent) {
             return Err(format!(
-                "service {} joins a namespace of {owner}, which is not deployed: leave out --no-deps",
+                "service {} shares a namespace or the volumes of {owner}, which is not deployed: leave out --no-deps",
                 spec.name
             )
             .into());

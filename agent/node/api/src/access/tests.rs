@@ -28,7 +28,9 @@ fn each_route_has_one_row_and_a_route_without_one_is_refused() {
 #[test]
 fn readers_only_read_and_get_all_that_a_reading_worker_gets() {
     for row in ROWS {
-        let is_safe = matches!(row.method, "GET" | "HEAD");
+        // The query for an operation's status is too long for a URL.
+        let is_safe =
+            matches!(row.method, "GET" | "HEAD") || row.pattern == "/skep/v1/stacks/{name}/status";
         let is_read = matches!(row.workers, Workers::Read | Workers::ReadOrOwn);
         match row.role {
             Role::Reader => assert!(is_safe, "{}", row.pattern),

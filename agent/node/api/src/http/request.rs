@@ -339,6 +339,7 @@ const MAP_FIELDS: &[(&str, NullEntry)] = &[
     ("Config", NullEntry::Absent),
     ("RegistryAuth", NullEntry::Absent),
     ("Specs", NullEntry::Absent),
+    ("Replicas", NullEntry::Absent),
 ];
 
 fn normalize_map(entries: &mut serde_json::Map<String, Value>, null_entry: NullEntry) {

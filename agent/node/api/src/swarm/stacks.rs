@@ -157,7 +157,7 @@ async fn find_exposed_ports<B: Backend>(node: &B, deploy: &mut StackDeploy) {
         if deploy.options.without_restart.contains(&spec.name)
             && container.runs_image_command()
             && !deploy.exposes_port.contains_key(&container.image)
-            && let Ok((found, _)) = node.resolve_image(&container.image).await
+            && let Ok(found) = node.resolve_image(&container.image).await
             && let Some(exposes_port) = found.exposes_port
         {
             deploy
@@ -191,7 +191,10 @@ async fn deploy<B: Backend>(mut call: Call<B>) -> Result<Reply> {
         deploy.services.push(canonicalize(spec));
     }
     find_exposed_ports(&call.node, &mut deploy).await;
-    let mut report = call.node.change_stack(StackRequest::Deploy(deploy)).await?;
+    let mut report = call
+        .node
+        .change_stack(StackRequest::Deploy(Box::new(deploy)))
+        .await?;
     report.warnings.splice(..0, warnings);
     Ok(response::json(&report))
 }

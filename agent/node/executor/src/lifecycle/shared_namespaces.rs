@@ -1,6 +1,6 @@
-//! Lets a task join the namespaces of another service's task, their *owner*.
+//! Lets a task join the namespaces, or mount the volumes, of another service's task, their *owner*.
 //!
-//! Invariant: such a task does not outlast the owner's container, whose network goes with it. Its
+//! Invariant: a task in its namespaces does not outlast the owner's container, whose network goes with it. Its
 //! next attempt joins the next container.
 
 use super::Executor;
@@ -20,6 +20,7 @@ const POLLS_MAX: usize = 75;
 impl Executor {
     /// Replaces each mode `service:NAME` with that service's container on this node.
     pub(super) async fn resolve_owners(&self, task: &TaskId, host: &mut HostConfig) -> Result<()> {
+        let observer = &self.inner.observer;
         for mode in [
             &mut host.network_mode,
             &mut host.pid_mode,
@@ -27,18 +28,24 @@ impl Executor {
         ] {
             if let Some(owner) = mode.strip_prefix(OWNER_PREFIX) {
                 let what = format!("service {owner}, whose namespace it joins");
-                let id = self
-                    .inner
-                    .observer
-                    .explain(Some(task), &what, self.wait_for_owner(owner))
-                    .await?;
+                let found = self.wait_for_owner(owner, true);
+                let id = observer.explain(Some(task), &what, found).await?;
                 *mode = format!("container:{id}");
+            }
+        }
+        for source in &mut host.volumes_from {
+            let named = source.strip_prefix(OWNER_PREFIX);
+            if let Some((owner, mode)) = named.and_then(|named| named.split_once(':')) {
+                let what = format!("service {owner}, whose volumes it mounts");
+                let found = self.wait_for_owner(owner, false);
+                let id = observer.explain(Some(task), &what, found).await?;
+                *source = format!("{id}:{mode}");
             }
         }
         Ok(())
     }
 
-    async fn wait_for_owner(&self, owner: &str) -> Result<ContainerId> {
+    async fn wait_for_owner(&self, owner: &str, must_run: bool) -> Result<ContainerId> {
         for _ in 0..POLLS_MAX {
             let running = self
                 .inner
@@ -48,16 +55,17 @@ impl Executor {
                 .filter_map(|container| {
                     let inner = container.lock();
                     let service = inner.record.create.config.labels.get(SERVICE_NAME_LABEL)?;
-                    (service == owner && inner.record.task.is_some() && inner.state.is_running())
-                        .then(|| (inner.record.created, container.id.clone()))
+                    let runs = inner.state.is_running();
+                    (service == owner && inner.record.task.is_some() && (runs || !must_run))
+                        .then(|| (runs, inner.record.created, container.id.clone()))
                 });
-            if let Some((_, id)) = running.max() {
+            if let Some((.., id)) = running.max() {
                 return Ok(id);
             }
             smol::Timer::after(POLL_INTERVAL).await;
         }
         Err(Error::conflict(format!(
-            "service {owner}, whose namespace this task joins, does not run on this node: see \"service ps {owner}\""
+            "service {owner}, which this container needs beside it, does not run on this board: start that service"
         )))
     }
 
