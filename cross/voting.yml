@@ -18,16 +18,19 @@ services:
         skep.address: ${VOTING_ADDRESS:-10.213.0.50}
   redis:
     image: redis:sample
+    restart: always
     command: [redis-server, --protected-mode, "no"]
     networks: [front]
   worker:
     image: redis:sample
+    restart: always
     command: [sh, /work]
     configs: [work]
     networks: [front, back]
     stop_signal: KILL
   db:
     image: redis:sample
+    restart: always
     command: [redis-server, --protected-mode, "no", --appendonly, "yes", --appendfsync, always]
     networks: [back]
     volumes: [votes:/data]
@@ -36,6 +39,7 @@ services:
       labels: {skep.reschedule-after: 10s}
   result:
     image: redis:sample
+    restart: always
     command: [sh, /serve]
     configs: [serve, {source: result, target: /cgi}]
     networks: [back]
