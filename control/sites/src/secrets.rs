@@ -102,6 +102,13 @@ impl Member {
         secrets
     }
 
+    /// Returns the secrets that the site has with this release and these settings.
+    fn secrets_with(&self, release: &Release, settings: &Settings) -> Secrets {
+        let mut secrets = release.offered_secrets(settings);
+        secrets.extend(self.kept_with(release, settings));
+        secrets
+    }
+
     /// Returns what the site's order has with this release and these settings.
     pub fn deployment(&self, release: &Release, mut settings: Settings) -> Deployment {
         let kept = self.kept_with(release, &settings);
@@ -120,8 +127,7 @@ impl Member {
             && next.is_before(running) == Some(true)
         {
             let none = Settings::default();
-            let mut present = running.offered_secrets(&none);
-            present.extend(self.kept_with(running, &none));
+            let present = self.secrets_with(running, &none);
             self.keep(&present, &next.offered_secrets(&none), true);
         }
     }
@@ -167,14 +173,9 @@ impl Roster {
         let Some(release) = member.release_in(&self.releases) else {
             return Present::default();
         };
-        let with = |settings: &Settings| {
-            let mut secrets = release.offered_secrets(settings);
-            secrets.extend(member.kept_with(release, settings));
-            secrets
-        };
         Present {
-            all: with(&self.settings_of(member)),
-            of_release: with(&Settings::default()),
+            all: member.secrets_with(release, &self.settings_of(member)),
+            of_release: member.secrets_with(release, &Settings::default()),
         }
     }
 
@@ -194,13 +195,8 @@ impl Roster {
             return Vec::new();
         }
         let settings = self.settings_of(member);
-        let with = |release: &Release| {
-            let mut secrets = release.offered_secrets(&settings);
-            secrets.extend(member.kept_with(release, &settings));
-            secrets
-        };
-        let newest = with(latest);
-        let mut present = with(own);
+        let newest = member.secrets_with(latest, &settings);
+        let mut present = member.secrets_with(own, &settings);
         present.retain(|key, content| newest.get(key).is_some_and(|new| new != content));
         present.into_keys().collect()
     }
@@ -236,8 +232,7 @@ impl Roster {
             .and_then(|digest| self.releases.get(digest));
         let mut present = Present::default();
         if let Some(running) = running {
-            present.of_release = running.offered_secrets(&none);
-            present.of_release.extend(member.kept_with(running, &none));
+            present.of_release = member.secrets_with(running, &none);
         }
         present
     }

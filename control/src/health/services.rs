@@ -31,7 +31,8 @@ pub(super) fn find(
         // A task's time to start begins when its step has ended.
         let awaits_step = || {
             let service = state.service(&task.service);
-            task.node.is_none() && service.is_some_and(|it| running_step(view, it).is_some())
+            task.node.is_none()
+                && service.is_some_and(|service| running_step(view, service).is_some())
         };
         task.is_live() && !observed.is_some_and(Observed::is_running) && !awaits_step()
     };
@@ -66,7 +67,7 @@ pub(super) fn find(
         all.extend(
             judge
                 .update()
-                .map(|it| it.explained_by(judge.failed_release())),
+                .map(|finding| finding.explained_by(judge.failed_release())),
         );
         let finding = if service.spec.mode.is_job() {
             judge.job(earlier)
@@ -88,34 +89,9 @@ pub(super) fn find(
     all
 }
 
-/// Returns the services that `service` waits for, directly or through others, with what it waits for.
-fn dependencies<'a>(
-    view: View<'a>,
-    service: &'a Service,
-) -> Vec<(&'a Service, skep_model::Condition)> {
-    let mut all = Vec::new();
-    let mut seen = BTreeSet::from([&service.id]);
-    let mut open = vec![service];
-    while let Some(next) = open.pop() {
-        for dependency in Dependency::all(&next.spec.labels).unwrap_or_default() {
-            if let Some(other) = dependencies::find(view.state(), next, &dependency.service) {
-                all.push((other, dependency.condition));
-                open.extend(seen.insert(&other.id).then_some(other));
-            }
-        }
-    }
-    all
-}
-
 /// Returns a step that `service` waits for, and that runs now.
 fn running_step<'a>(view: View<'a>, service: &'a Service) -> Option<&'a Service> {
-    let mut steps = dependencies(view, service).into_iter();
-    let step = steps.find(|(step, condition)| {
-        *condition == skep_model::Condition::Completed
-            && !is_scheduled(&step.spec.labels)
-            && view.counts(step).running > 0
-    });
-    step.map(|(step, _)| step)
+    dependencies::awaited_steps(view.state(), service).find(|step| view.counts(step).running > 0)
 }
 
 fn stack(view: View<'_>, name: &str, history: &StackHistory) -> Option<Finding> {
@@ -249,7 +225,7 @@ impl Judge<'_> {
         let mut all: Vec<Key> = failures.chain(self.failed_release()).collect();
         all.push((Kind::UpdateFailed, id.to_string()));
         if stuck.iter().all(|task| task.node.is_none()) {
-            for (other, _) in dependencies(self.view, self.service) {
+            for (other, _) in dependencies::awaited(state, self.service) {
                 let kinds = [Kind::CrashLoop, Kind::ReplicasMissing, Kind::JobFailed];
                 all.extend(kinds.map(|kind| (kind, other.id.to_string())));
             }

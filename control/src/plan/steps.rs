@@ -30,14 +30,12 @@ impl Kind {
         if spec.mode.is_job() || graph.is_awaited_to_complete(&spec.name) {
             return Some(Self::Declared);
         }
-        let policy = spec.task_template.restart_policy.as_ref();
-        let runs_once = policy.and_then(|policy| policy.condition) == Some(RestartCondition::None);
         let mut endpoints = spec.endpoint_spec.iter();
         let is_used = graph.has_dependants(&spec.name)
             || endpoints.any(|endpoint| !endpoint.ports.is_empty());
         // A one-off is no part of a release.
         let is_implied =
-            is_compose(&spec.labels) && !is_one_off(&spec.labels) && runs_once && !is_used;
+            runs_once(&spec.labels, &spec.task_template) && !is_one_off(&spec.labels) && !is_used;
         is_implied.then_some(if spec.labels.contains_key(RESTART_UNSTATED_LABEL) {
             Self::Unstated
         } else {

@@ -9,7 +9,7 @@ use super::*;
 use crate::view::View;
 use ServicePhase::*;
 use skep_model::project::{
-    Goal, OperationStatus, Patience, Project, Receipt, StatusQuery, Verb, Waiting,
+    Goal, Operation, OperationStatus, Patience, Project, Receipt, StatusQuery, Verb, Waiting,
 };
 
 /// How long to wait for nothing but a node, in ms. The leader fails a revision that fits on none sooner.
@@ -57,16 +57,10 @@ struct Judge<'a> {
 impl Judge<'_> {
     /// Fails if a later operation has undone this one for one of its services.
     fn check_not_ended(&self) -> Result<(), String> {
-        let Receipt {
-            number,
-            verb,
-            services,
-            ..
-        } = self.receipt;
-        let project: Project = self.view.state.record(self.stack).unwrap_or_default();
-        let mut later = project.operations.iter().filter(|later| {
-            later.number > *number
-                && later.verb != Verb::Update
+        let Receipt { verb, services, .. } = self.receipt;
+        let operations = self.later_operations();
+        let mut later = operations.iter().filter(|later| {
+            later.verb != Verb::Update
                 && later.verb.stops() != verb.stops()
                 && !later.changed.is_disjoint(services)
         });
@@ -82,13 +76,17 @@ impl Judge<'_> {
 
     /// Returns true if there are later operations, and none has changed a service of this one.
     fn is_left_alone(&self) -> bool {
-        let project: Project = self.view.state.record(self.stack).unwrap_or_default();
-        let all = project.operations.iter();
-        let mut later = all
-            .filter(|later| later.number > self.receipt.number)
-            .peekable();
-        later.peek().is_some()
-            && later.all(|later| later.changed.is_disjoint(&self.receipt.services))
+        let later = self.later_operations();
+        let is_elsewhere = |other: &Operation| other.changed.is_disjoint(&self.receipt.services);
+        !later.is_empty() && later.iter().all(is_elsewhere)
+    }
+
+    fn later_operations(&self) -> Vec<Operation> {
+        let mut project: Project = self.view.state.record(self.stack).unwrap_or_default();
+        project
+            .operations
+            .retain(|operation| operation.number > self.receipt.number);
+        project.operations
     }
 
     fn stop(&mut self) -> Outcome {

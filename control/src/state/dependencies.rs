@@ -116,3 +116,36 @@ fn reach<'a>(edges: &'a Edges, names: impl IntoIterator<Item = &'a str>) -> BTre
     }
     reached
 }
+
+/// Returns the services that `service` waits for, directly or through others, each with its condition.
+pub(crate) fn awaited<'a>(
+    state: &'a State,
+    service: &'a Service,
+) -> Vec<(&'a Service, skep_model::Condition)> {
+    let mut all = Vec::new();
+    let mut seen = BTreeSet::from([&service.id]);
+    let mut open = vec![service];
+    while let Some(next) = open.pop() {
+        for dependency in Dependency::all(&next.spec.labels).unwrap_or_default() {
+            if let Some(other) = find(state, next, &dependency.service) {
+                all.push((other, dependency.condition));
+                open.extend(seen.insert(&other.id).then_some(other));
+            }
+        }
+    }
+    all
+}
+
+/// Returns those of [`awaited`] that must complete. A scheduled job is none of them.
+pub(crate) fn awaited_steps<'a>(
+    state: &'a State,
+    service: &'a Service,
+) -> impl Iterator<Item = &'a Service> {
+    awaited(state, service)
+        .into_iter()
+        .filter(|(other, condition)| {
+            *condition == skep_model::Condition::Completed
+                && !skep_model::calendar::is_scheduled(&other.spec.labels)
+        })
+        .map(|(step, _)| step)
+}

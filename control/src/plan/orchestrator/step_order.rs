@@ -8,8 +8,7 @@
 use super::depends_on::{is_met, is_regaining_channel};
 use super::update::UpdatePolicy;
 use crate::plan::*;
-use crate::state::dependencies::find;
-use skep_model::calendar::is_scheduled;
+use crate::state::dependencies::awaited_steps;
 
 #[derive(Default)]
 pub(in crate::plan) struct StepOrder<'a> {
@@ -93,26 +92,9 @@ fn outdated_tasks<'a>(input: PlanInput<'a>, service: &'a Service) -> Vec<&'a Ass
 }
 
 /// Returns the steps that a service needs, directly or through others, and that have yet to complete.
-fn open_steps<'a>(input: PlanInput<'a>, service: &'a Service) -> Vec<&'a Service> {
-    let mut steps = Vec::new();
-    let mut seen = BTreeSet::new();
-    let mut open = vec![service];
-    while let Some(next) = open.pop() {
-        for dependency in Dependency::all(&next.spec.labels).unwrap_or_default() {
-            let Some(other) = find(input.state, next, &dependency.service) else {
-                continue;
-            };
-            if dependency.condition == Condition::Completed
-                && other.id != service.id
-                && !is_scheduled(&other.spec.labels)
-                && !is_met(input, other, Condition::Completed)
-            {
-                steps.push(other);
-            }
-            open.extend(seen.insert(&other.id).then_some(other));
-        }
-    }
-    steps
+fn open_steps<'a>(input: PlanInput<'a>, service: &'a Service) -> impl Iterator<Item = &'a Service> {
+    awaited_steps(input.state, service)
+        .filter(move |step| step.id != service.id && !is_met(input, step, Condition::Completed))
 }
 
 /// Returns true if a task of the step's current spec is ready to start, or runs.
