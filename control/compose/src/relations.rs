@@ -37,7 +37,7 @@ impl Stack {
 
 /// Has each service mount the volumes of those that its `volumes_from` names. The node takes them from
 /// the container, which also has its image's. Those that the file lists become the service's own too, so
-/// that backups and placement know who writes to them.
+/// that backups and the scheduler count it as their writer.
 pub(super) fn inherit_volumes(stack: &mut Stack) -> Result<(), ComposeError> {
     const KEY: &str = "volumes_from";
     let mut sources: BTreeMap<String, Vec<(String, bool)>> = BTreeMap::new();
@@ -65,7 +65,7 @@ pub(super) fn inherit_volumes(stack: &mut Stack) -> Result<(), ComposeError> {
         .flat_map(|(name, all)| all.iter().map(move |it| (name, it)))
     {
         let mut mounts = stack.services[other].volumes.0.clone();
-        mounts.retain(|it| it.kind != "tmpfs" && !it.source.is_empty());
+        mounts.retain(|mount| mount.kind != "tmpfs" && !mount.source.is_empty());
         let service = stack.services.entry(name.clone()).or_default();
         service.extensions.reset(&[kept_key(KEY)]);
         let labels = &mut service.deploy.labels.0;

@@ -182,7 +182,7 @@ impl Monitor {
         self.rollouts.update(view);
         let was_down = |node: &NodeId| {
             let tracked = self.tracked.get(&(Kind::NodeDown, node.to_string()));
-            tracked.is_some_and(|it| it.is_listed)
+            tracked.is_some_and(|tracked| tracked.is_listed)
         };
         self.isolation = nodes::Isolation::of(view, self.isolation, was_down);
         let is_cut_off = self.isolation == Some(nodes::Isolation::CutOff);
@@ -253,14 +253,19 @@ impl Monitor {
             }
             condition
         };
-        let causes = causes.filter(|it| !self.is_effect(it));
+        let causes = causes.filter(|tracked| !self.is_effect(tracked));
         causes.map(with_effects).collect()
     }
 
     /// Returns the conditions that one of [`Self::conditions`] explains, worst first.
     pub fn effects(&self) -> Vec<Condition> {
-        let effects = self.listed().into_iter().filter(|it| self.is_effect(it));
-        effects.map(|it| it.finding.condition.clone()).collect()
+        let effects = self
+            .listed()
+            .into_iter()
+            .filter(|tracked| self.is_effect(tracked));
+        effects
+            .map(|effect| effect.finding.condition.clone())
+            .collect()
     }
 
     /// A cause that is too young to be listed hides nothing.

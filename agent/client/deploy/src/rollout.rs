@@ -227,7 +227,7 @@ impl<'a> Screen<'a> {
         Ok(())
     }
 
-    /// Asks the leader once, and shows what is new. Returns false if nothing is.
+    /// Polls the status once, and shows its new events. Returns false if it has none.
     pub(crate) fn look(&mut self, follower: &mut Follower) -> CliResult<bool> {
         let events = match self
             .client

@@ -24,8 +24,8 @@ pub fn write_bundle(output: &Path, recipe: &BundleOptions<'_>) -> CliResult {
     Ok(())
 }
 
-/// Refuses the services that may be meant to run once, or to return after a reboot. Nobody watches the
-/// deploy of a bundle, so nobody would hear which of these it has chosen.
+/// Refuses the services that have no restart policy and are no servers. A bundle is deployed
+/// unattended, so no user would see the warning that they run only once.
 pub fn check_restart_policies(specs: &Specs, recipe: &BundleOptions<'_>) -> CliResult {
     let mut unclear = Vec::new();
     for spec in &specs.services {

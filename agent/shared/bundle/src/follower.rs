@@ -56,7 +56,7 @@ impl Follower {
         &self.stack
     }
 
-    /// Returns what to ask the leader next.
+    /// Returns the body of the next status request.
     pub fn query(&self) -> &StatusQuery {
         &self.query
     }

@@ -84,10 +84,11 @@ impl SpecBuilder<'_> {
     /// Returns the conditions with which other services wait for this one.
     fn awaited_conditions(&self, name: &str) -> impl Iterator<Item = Condition> {
         let services = self.stack.services.values();
-        let all = services.flat_map(|it| Dependency::all(&it.deploy.labels.0).unwrap_or_default());
+        let all = services
+            .flat_map(|service| Dependency::all(&service.deploy.labels.0).unwrap_or_default());
         let name = swarm_name(name);
-        all.filter(move |it| it.service == name)
-            .map(|it| it.condition)
+        all.filter(move |dependency| dependency.service == name)
+            .map(|dependency| dependency.condition)
     }
 
     fn is_awaited_to_complete(&self, name: &str) -> bool {

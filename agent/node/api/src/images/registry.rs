@@ -213,7 +213,7 @@ fn pull_one<B: SwarmImages>(
         Err(failure) => match store.resolve(&name, platform) {
             Ok(_) if !failure.is_unreachable => return Err(registry_error(failure.error)),
             Ok(image) if is_intact_and_latest(node, &name, &image.target.digest) => {
-                // Only a digest says without the registry that this is the image that was asked for.
+                // A tag may have moved in the registry, but a digest always means this image.
                 if reference.digest.is_none() {
                     return Err(registry_error(failure.error));
                 }

@@ -71,7 +71,12 @@ pub(super) fn register_swarm(registry: &mut Registry, report: &Conditions) {
         each.collect(),
     );
     let judged = Kind::ALL.into_iter().filter(|kind| report.judges(*kind));
-    let count = |kind| report.all().filter(|it| it.kind == kind).count() as u64;
+    let count = |kind| {
+        report
+            .all()
+            .filter(|condition| condition.kind == kind)
+            .count() as u64
+    };
     let counts = judged.map(|kind| (label("kind", &kind.to_string()), count(kind)));
     register_gauges(
         registry,

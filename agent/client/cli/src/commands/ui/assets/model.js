@@ -27,12 +27,12 @@ export const model = {
 const UPDATE_KINDS = new Set(["ImageOutdated", "UpdateStalled", "UpdateFailed"]);
 
 let draw = () => {};
+let isDrawDue = false;
 
 /** The causes, and then their effects. */
 export function allConditions() {
   return [...model.health.conditions ?? [], ...model.health.effects];
 }
-let isDrawDue = false;
 
 /** @param {() => void} listener */
 export function onRedraw(listener) {
