@@ -85,7 +85,9 @@ pub(crate) const CONTROL: &[Row] = &[
     ),
     (
         "dispatcher",
-        &["catalog", "wire", "state", "access", "floating", "limits"],
+        &[
+            "volumes", "catalog", "wire", "state", "access", "floating", "limits",
+        ],
         "it only derives assignments from the cluster state",
     ),
     (

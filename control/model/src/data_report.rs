@@ -32,6 +32,9 @@ pub struct DataReport {
     pub removed: VecDeque<String>,
     /// By their mount points.
     pub failed_disks: BTreeMap<String, DiskFault>,
+    /// The services whose data is as it was before their latest image first ran.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub unchanged: BTreeMap<String, ImageChange>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +43,14 @@ pub struct SeenData {
     pub identity: Option<DataIdentity>,
     /// The agent itself has put this data there: it is new, restored or imported.
     pub is_placed: bool,
+}
+
+/// The images of two containers that have followed each other, as their specs name them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ImageChange {
+    pub from: String,
+    pub to: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,12 +65,19 @@ pub enum DiskFault {
 
 impl DataReport {
     /// Notes that a directory had the identity `found`, and that the agent has left it with `left`.
-    pub fn note(&mut self, title: &str, found: Option<DataIdentity>, left: Option<DataIdentity>) {
+    /// With `is_placed`, its files count as the right ones whatever their identity.
+    pub fn note(
+        &mut self,
+        title: &str,
+        found: Option<DataIdentity>,
+        left: Option<DataIdentity>,
+        is_placed: bool,
+    ) {
         let found = found.map(|identity| identity.shortened(RECORDED_MARKS_MAX));
         let before = self.seen.get(title);
         // Data that has changed behind the agent's back is no longer what the agent has put there.
-        let is_placed = found.is_none()
-            || before.is_some_and(|before| before.is_placed && before.identity == found);
+        let is_placed =
+            is_placed || before.is_some_and(|before| before.is_placed && before.identity == found);
         if before.is_some() || self.seen.len() < TITLES_MAX {
             let identity = left.map(|identity| identity.shortened(RECORDED_MARKS_MAX));
             let seen = SeenData {
@@ -93,6 +111,10 @@ impl DataReport {
         let mut fits = limit(TITLES_MAX);
         self.seen.retain(|title, _| fits(title));
         self.removed.retain(limit(REMOVED_MAX));
+        let mut fits = limit(TITLES_MAX);
+        self.unchanged.retain(|service, change| {
+            fits(service) && change.from.len() + change.to.len() < PATH_BYTES_MAX
+        });
         let mut fits = limit(DISKS_MAX);
         self.failed_disks.retain(|point, _| fits(point));
     }
@@ -114,7 +136,7 @@ mod tests {
             (&new, &new, false),
             (&marked, &marked, false),
         ] {
-            report.note("db", found.clone(), left.clone());
+            report.note("db", found.clone(), left.clone(), found.is_none());
             assert_eq!(report.seen["db"].is_placed, is_placed, "{found:?}");
         }
     }

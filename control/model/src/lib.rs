@@ -13,6 +13,7 @@
 
 pub mod calendar;
 pub mod data_report;
+pub mod data_terms;
 pub mod error;
 pub mod identity;
 pub mod labels;

@@ -12,10 +12,14 @@ use crate::limits::{NODE_SPEC_BYTES_MAX, estimated_size};
 use crate::state::kept_access::KeptAccess;
 use crate::state::records::Record as _;
 use crate::state::{Change, State};
+use crate::volumes;
+use crate::volumes::known::{self, KnownData};
 use crate::wire::{ClusterInfo, Contact, DirectoryEntry, ManagerEntry};
+use skep_model::data_terms::DataTerms;
 use skep_model::dirty_nodes::DirtyNodes;
 use skep_model::labels::BALANCE_LABEL;
 use skep_model::project::Project;
+use skep_model::stack::{StackHistory, StackRollout};
 use skep_model::*;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -26,9 +30,7 @@ use std::sync::Arc;
 pub(crate) fn assignments(state: &State, node: &NodeId) -> AssignmentSet {
     let defaults = state.cluster().map(|cluster| &cluster.spec.task_defaults);
     let log_driver = defaults.and_then(|defaults| defaults.log_driver.as_ref());
-    let is_swarm_sticky = state
-        .cluster()
-        .is_some_and(|cluster| is_sticky(&cluster.spec.labels));
+    let mut rollouts: BTreeMap<&String, StackRollout> = BTreeMap::new();
     let mut projects: BTreeMap<&String, Project> = BTreeMap::new();
     let assigned = sendable_assignments(state, node)
         .into_iter()
@@ -36,10 +38,14 @@ pub(crate) fn assignments(state: &State, node: &NodeId) -> AssignmentSet {
             let revision = state.revision(&assignment.service, assignment.revision)?;
             let mut service_labels = service_labels(revision);
             // A worker does not know the swarm's labels.
-            if is_swarm_sticky && has_local(&revision.task) {
-                let label = service_labels.entry(STICKY_LABEL.to_owned());
-                label.or_insert_with(|| true.to_string());
+            if has_local(&revision.task)
+                && state
+                    .service(&assignment.service)
+                    .is_some_and(|service| volumes::is_sticky(state, service))
+            {
+                service_labels.insert(STICKY_LABEL.to_owned(), true.to_string());
             }
+            data_terms(state, assignment, revision, &mut rollouts).write_to(&mut service_labels);
             if !assignment.is_live()
                 && is_compose(&service_labels)
                 && !has_backend(state, &assignment.service)
@@ -76,6 +82,37 @@ pub(crate) fn assignments(state: &State, node: &NodeId) -> AssignmentSet {
         generation: state.version(),
         history_limit: state.cluster().map_or(0, Cluster::history_limit),
         assignments: assigned.collect(),
+    }
+}
+
+/// `rollouts` caches the latest rollout of each stack.
+fn data_terms<'a>(
+    state: &State,
+    task: &Assignment,
+    revision: &'a Revision,
+    rollouts: &mut BTreeMap<&'a String, StackRollout>,
+) -> DataTerms {
+    if !task.is_live() {
+        return DataTerms::default();
+    }
+    let stack = revision.service_labels.get(STACK_LABEL);
+    let isolation = stack.and_then(|stack| state.isolation(stack));
+    let needs_unchanged_data = stack.is_some_and(|stack| {
+        let read = || {
+            state
+                .record::<StackHistory>(stack)
+                .unwrap_or_default()
+                .rollout
+        };
+        let rollout = rollouts.entry(stack).or_insert_with(read);
+        task.born > rollout.since && rollout.unchanged_data.contains(&revision.service_name)
+    });
+    DataTerms {
+        copies: known::copies_of(state, task),
+        needs_unchanged_data,
+        only_networks: isolation
+            .filter(|isolation| task.born > isolation.since)
+            .map(|isolation| isolation.networks),
     }
 }
 
@@ -269,6 +306,18 @@ impl AffectedNodes {
         let record = state.record_change(change);
         self.cluster_info |= record
             .is_some_and(|record| record.kind.is_sent_to_nodes || record.kind == KeptAccess::KIND);
+        // The assignments of these nodes have the data's identity.
+        if let Some((title, known)) = State::changed_record::<KnownData>(change) {
+            match state.replicated_volume(title) {
+                Some(volume) => drop(self.nodes.insert(volume.primary)),
+                None => self.nodes.extend(
+                    known
+                        .copies
+                        .into_keys()
+                        .filter(|node| state.node(node).is_some()),
+                ),
+            }
+        }
         match change {
             Change::PutAssignment(assignment) => {
                 self.add_node_of(state, &assignment.id);

@@ -228,6 +228,15 @@ impl Engine {
             effects.answers.push(reject(error));
             return;
         }
+        if matches!(request, Request::LeadAlone) {
+            match self.view().takeover() {
+                Ok(takeover) if takeover.ends_quorum => {
+                    return self.force_new_cluster(ticket, Vec::new(), effects);
+                }
+                Ok(_) => {}
+                Err(error) => return effects.answers.push(reject(error)),
+            }
+        }
         let Some(manager) = &mut self.manager else {
             let error = match request {
                 Request::SwarmInit(init) => self.init_cluster(ticket, &init).err(),
@@ -441,16 +450,20 @@ impl Engine {
             let delay_ms = revisions.map(|revision| revision.fence_delay_ms()).max();
             since.is_some_and(|since| since.plus(delay_ms.unwrap_or(FENCE_DELAY_MS_MIN)) <= at.now)
         };
+        let no_storage = BTreeMap::new();
+        let leader = manager.leader_state.as_ref();
+        let storage = leader.map_or(&no_storage, |leader| &leader.storage);
         let has_volume = |name: &str| {
-            let leaders = manager.leader_state.iter();
-            let mut reports = leaders.flat_map(|leader| leader.storage.values());
-            reports.any(|storage| storage.backing(name).is_some())
+            storage
+                .values()
+                .any(|storage| storage.backing(name).is_some())
         };
         let mut context = Context {
             state: &self.state,
             is_rollback: false,
             node,
             liveness: &self.liveness,
+            storage,
             has_volume: &has_volume,
             data_paths: &data_paths,
             listeners: &listeners,
@@ -482,6 +495,9 @@ impl Engine {
             }
             (Request::Stack(request), None) => stack::evaluate(&mut context, evidence, *request),
             (Request::Volume(request), Some(leader)) => leader.evaluate_volume(context, &request),
+            (Request::AcceptData { service }, Some(leader)) => {
+                leader.accept_data(&context, &service)
+            }
             (Request::RestorePoints(request), Some(leader)) => {
                 leader.evaluate_restore(context, evidence, &request)
             }
@@ -494,6 +510,7 @@ impl Engine {
             }
             (request, _) => stack::evaluate_single(&mut context, evidence, request),
         };
+
         self.conclude(&queued.caller, at, ticket, outcome, effects);
         true
     }

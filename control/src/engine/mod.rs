@@ -321,6 +321,7 @@ impl Engine {
             pending: manager.map_or(&NONE, Manager::unplaced),
             liveness: &self.liveness,
             storage: self.leader_state().map(|leader| &leader.storage),
+            own_storage: &self.storage,
             all_routes: self,
             volumes: self,
             stored_files: self.worker.stored_files(),

@@ -28,6 +28,7 @@ impl Engine {
             data_paths: &Vec::new,
             listeners: &BTreeMap::new,
             observed: &self.observed,
+            storage: &leader.storage,
             has_volume: &|_| true,
             is_lease_expired: &|_| false,
             time,

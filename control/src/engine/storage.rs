@@ -125,18 +125,17 @@ impl LeaderState {
             _ => None,
         };
         let with_point = crate::stack::update_with_point(context.state, &request);
-        let mut accepted = crate::stack::evaluate(&mut context, evidence, request)?;
-        if let Some(stack) = with_point
-            && let Some(reason) = plan::lacking_point(input, &stack, is_disk_low)
-        {
-            return Err(ApiError::conflict(reason));
-        }
-        if let Some(deploy) = deploy
-            && let RequestReply::Stack(report) = &mut accepted.reply
-        {
-            plan::add_release_warnings(input, &deploy, report, is_disk_low);
-        }
-        Ok(accepted)
+
+        crate::stack::evaluate_and_check(&mut context, evidence, request, |changes, report| {
+            if let Some(stack) = with_point
+                && let Some(reason) = plan::lacking_point(input, &stack, is_disk_low)
+            {
+                return Err(ApiError::conflict(reason));
+            }
+            deploy.map_or(Ok(()), |deploy| {
+                plan::check_release(input, &deploy, changes, report, is_disk_low)
+            })
+        })
     }
 
     /// Orders a restore. A stack's rollback is only checked here. It is made once the files are
@@ -190,6 +189,23 @@ impl LeaderState {
         Ok(Accepted {
             changes,
             reply: RequestReply::Volume(reply),
+        })
+    }
+
+    /// Lets a service start on the data that the nodes have reported.
+    pub(super) fn accept_data(
+        &self,
+        context: &Context<'_>,
+        service: &str,
+    ) -> Result<Accepted, ApiError> {
+        let service = context.state.find_service(service)?;
+        let acceptance = plan::accept_data(self.plan_input(context), service)?;
+        Ok(Accepted {
+            changes: acceptance.changes,
+            reply: RequestReply::Service {
+                id: service.id.clone(),
+                warnings: acceptance.sentences,
+            },
         })
     }
 

@@ -3,6 +3,7 @@
 use super::*;
 use crate::volumes::known::{KnownData, Writers};
 use skep_model::data_report::DiskFault;
+use skep_model::data_terms::mismatch_remedy;
 
 /// A disk may be mounted this many ms after its board has joined the fleet.
 const LATE_DISK_MS: u64 = 15_000;
@@ -59,17 +60,8 @@ fn replaced(view: View<'_>) -> Vec<Finding> {
             let host = state.node(&holder).map(Node::display_name);
             let place = host.map(|host| format!(" on {host}")).unwrap_or_default();
             let name = &spec.name;
-            let summary = if mismatch.is_older {
-                format!("{title}{place} is older than its last backup, as on an old copy of a disk")
-            } else {
-                format!("{title}{place} has other data than {name} had there")
-            };
-            let stack = spec.labels.get(STACK_LABEL);
-            let operand = stack.map(|stack| format!(" {stack}")).unwrap_or_default();
-            let remedy = format!(
-                "put the right data back and restart {name}, or run `skep backup restore --force \
-                 FILE{operand}`. To continue with this data, run `skep service update --force {name}`"
-            );
+            let summary = format!("{title}{place} {}", mismatch.describe(name));
+            let remedy = mismatch_remedy(name, &spec.labels);
             let id = format!("{title}@{holder}");
             let object = Object::new(ObjectType::Volume, &id, title);
             all.push(object.warning(Kind::DataReplaced, summary, remedy));

@@ -167,9 +167,13 @@ fn quorum(view: View<'_>) -> Option<Finding> {
     let reached = count(Reachability::Reachable);
     let lost = count(Reachability::Unreachable);
     let own = view.state().node(view.node_id()?)?.display_name();
+    let command = if voters.len() == 2 {
+        "fleet takeover".to_owned()
+    } else {
+        format!("--node {own} swarm init --force-new-cluster")
+    };
     let recovery = format!(
-        "bring the other managers back, or if they are permanently lost, run `skep --node {own} \
-         swarm init --force-new-cluster`"
+        "bring the other managers back, or if they are permanently lost, run `skep {command}`"
     );
     let remedy = match () {
         () if reached * 2 > voters.len() => {

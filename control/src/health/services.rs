@@ -104,15 +104,13 @@ fn stack(view: View<'_>, name: &str, history: &StackHistory) -> Option<Finding> 
     let ways_back = || view.state().ways_back(name);
     if let Some(kept) = Evidence::of(view).kept_services(name, history) {
         let summary = format!(
-            "revision {current} of {name} failed after its step {} had started, so these services \
-             were not rolled back: {}",
-            kept.step_names(),
-            kept.service_names()
+            "revision {current} of {name} has failed, and {}",
+            kept.describe()
         );
         let remedy = format!(
             "see `{}`, then {}",
             ways_back().history(),
-            kept.ways_out(ways_back())
+            kept.ways_out(view.state(), name)
         );
         return Some(object.critical(Kind::UpdateFailed, summary, remedy));
     }

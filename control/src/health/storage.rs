@@ -2,9 +2,13 @@
 
 use super::*;
 use crate::volumes::data::{ServiceData, removal_command};
+use crate::volumes::points;
 use skep_model::LEAVE_DATA_LABEL;
 use skep_model::backup::LastBackup;
-use skep_model::replication::{CopyState, CopyStatus, FailoverLog, VolumeStatus, diverged_from};
+use skep_model::data_terms::{accept_command, restore_command};
+use skep_model::replication::{
+    CopyState, CopyStatus, FailoverLog, ReleaseLog, VolumeStatus, diverged_from,
+};
 
 /// Time for a copy that is on its way to arrive, in ms.
 const TRANSFER_MS: u64 = 600_000;
@@ -121,17 +125,9 @@ fn left_behind(view: View<'_>) -> Vec<Finding> {
         for (volume, separation) in crate::volumes::separations(state, task) {
             let host = |id| state.node(id).map(Node::display_name);
             let to = host(&separation.to).unwrap_or("NODE");
-            let acceptance = match host(&separation.from) {
-                // The containers of the service's ended tasks keep the volume in use.
-                Some(from) if separation.from != separation.to => format!(
-                    "`skep --node {from} container prune --filter \
-                     label=com.docker.swarm.service.name={name}` and `skep --node {from} volume rm \
-                     {volume}`"
-                ),
-                _ => format!("`skep service update --force {name}`"),
-            };
+            let acceptance = accept_command(name, &service.spec.labels);
             let way_back = if separation.from == separation.to || host(&separation.from).is_none() {
-                "run `skep backup restore --force FILE PROJECT`".to_owned()
+                format!("run `{}`", restore_command(&service.spec.labels))
             } else {
                 format!(
                     "scale the service to 0, and use `volume export` and `volume import --node {to}`"
@@ -147,7 +143,7 @@ fn left_behind(view: View<'_>) -> Vec<Finding> {
                 ),
                 format!(
                     "to bring the data back, {way_back}. When {to} has the data that you want, run \
-                     {acceptance}"
+                     `{acceptance}`"
                 ),
             );
             all.push(finding.explained_by(causes::failures_of(&separation.from)));
@@ -200,6 +196,9 @@ fn failovers(view: View<'_>) -> Vec<Finding> {
 fn risk(view: View<'_>, status: &VolumeStatus) -> Option<Finding> {
     let name = &status.name;
     let mut risks = status.risks.clone();
+    if has_lost_its_points(view, status) {
+        risks.push("its restore points are gone, so no rollback can return its data: free space on its boards".to_owned());
+    }
     // An owner drains a node in order to switch it off.
     for holder in view.point_holders(name) {
         if let Some(node) = view.state().node(&holder)
@@ -218,6 +217,20 @@ fn risk(view: View<'_>, status: &VolumeStatus) -> Option<Finding> {
         format!("see `skep volume ps {name}`"),
     );
     Some(finding.after(SETTLING_MS).explained_by(absences(view)))
+}
+
+/// Returns true if the volume has got a point before its latest release, and no node has any now.
+fn has_lost_its_points(view: View<'_>, status: &VolumeStatus) -> bool {
+    let name = &status.name;
+    let log: ReleaseLog = view.state().record(name).unwrap_or_default();
+    let has_reported = |copy: &CopyStatus| {
+        let storage = view.storage.and_then(|all| all.get(&copy.node_id));
+        view.is_up(&copy.node_id) && storage.is_some_and(|storage| storage.notes.is_some())
+    };
+    log.attempts.iter().any(|attempt| attempt.missed.is_none())
+        && points::gets_points(view.state(), name)
+        && status.copies.iter().all(has_reported)
+        && view.point_holders(name).is_empty()
 }
 
 /// Returns the condition of each node that does not answer.

@@ -4,7 +4,9 @@ use super::*;
 use crate::state::State;
 use crate::updates::{Standing, Wait, Wanted, wanted};
 use skep_model::stack::{RevisionStatus, StackHistory};
-use skep_model::updates::{Preparation, Protection, Update, UpdateStage, short_digest};
+use skep_model::updates::{
+    Preparation, ProjectUpdates, Protection, Update, UpdateStage, short_digest,
+};
 
 /// How long a wait may last that usually ends by itself, in ms. It covers a night without an uplink.
 const PASSING_MS: u64 = 24 * 3_600_000;
@@ -89,6 +91,19 @@ pub(super) fn failure(state: &State, project: &str, history: &StackHistory) -> O
             format!("its data could not be taken back ({})", update.undo_error),
             format!("mend that, and run `{command}`"),
         ),
+        UpdateStage::Undone
+            if state
+                .record::<ProjectUpdates>(project)
+                .is_some_and(|record| record.needs_network) =>
+        {
+            (
+                "was taken back with its data, but the old image fails without a network too"
+                    .to_owned(),
+                format!(
+                    "the fleet tries again within an hour, with the network, and then never returns the data by itself. {accept}"
+                ),
+            )
+        }
         UpdateStage::Undone => (
             "was taken back with its data".to_owned(),
             format!(
@@ -114,8 +129,10 @@ pub(super) fn failure(state: &State, project: &str, history: &StackHistory) -> O
         UpdateStage::RolledBack => {
             let command = way_back.unwrap_or_else(|| ways_back.rollback(update.from));
             (
-                "could not be rolled back whole".to_owned(),
-                format!("deploy a correction, or return with `{command}`"),
+                "its new image stays, because it may have changed the data".to_owned(),
+                format!(
+                    "deploy a correction, or return with `{command}`, which loses the later writes"
+                ),
             )
         }
     };

@@ -5,7 +5,7 @@
 //! - Only one role change is in progress at a time.
 //! - A majority of managers is alive both before and after each change.
 //! - The leader and nodes labelled `skep.autopilot=false` keep their role.
-//! - A site does not stay with two managers.
+//! - No fleet gets a second manager that could have no third, and a site does not stay with two.
 
 use super::*;
 use skep_model::labels::AUTOPILOT_LABEL;
@@ -52,11 +52,12 @@ pub(super) fn plan(pass: &mut PlanPass<'_>) {
             pass.wake_nodes(since.plus(DEAD_MS));
         }
     }
-    let desired = if desired > 2 && is_site_of_two(input, &quorum) {
-        1
-    } else {
-        desired
-    };
+    // Two managers lose their quorum with either board. Only an owner can then take over, so that is
+    // the owner's choice, and nobody's at a site.
+    let is_site = input.state.record_version::<Site>("") > 0;
+    let stays_alone =
+        desired > 2 && lacks_third_manager(input, &quorum) && (is_site || quorum.total == 1);
+    let desired = if stays_alone { 1 } else { desired };
     let change = if quorum.total - quorum.dead.len() < desired {
         pick_promotion(pass).map(|node| (node, NodeRole::Manager))
     } else if quorum.total > desired {
@@ -72,12 +73,7 @@ pub(super) fn plan(pass: &mut PlanPass<'_>) {
     }
 }
 
-/// Returns whether the swarm is a site that could have no third manager. Two managers lose their
-/// quorum with either board, and only a visit would then bring the site back to its channel.
-fn is_site_of_two(input: PlanInput<'_>, quorum: &Managers<'_>) -> bool {
-    if input.state.record_version::<Site>("") == 0 {
-        return false;
-    }
+fn lacks_third_manager(input: PlanInput<'_>, quorum: &Managers<'_>) -> bool {
     let is_candidate =
         |node: &&Node| may_promote(node) && input.reaches.up_since(&node.id).is_some();
     quorum.total + input.state.nodes().filter(is_candidate).count() <= 2

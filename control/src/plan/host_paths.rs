@@ -7,10 +7,9 @@
 //! for a service that would write to it.
 
 use super::*;
-use crate::state::revise::leaves_data;
 use crate::volumes::data::ServiceData;
 use PathRole::{Creating, Holding, Released};
-use skep_units::shell_word;
+use skep_model::data_terms::{accept_command, restore_command};
 
 /// Why a task cannot start on a node now, the most useful reason first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -146,7 +145,7 @@ pub(super) fn store(pass: &mut PlanPass<'_>) {
     }
 }
 
-fn answer<'a>(
+pub(super) fn answer<'a>(
     input: PlanInput<'a>,
     node: &NodeId,
     path: &str,
@@ -209,12 +208,16 @@ pub(super) fn shared_roots<'a>(pass: &PlanPass<'a>, service: &Service) -> Vec<&'
 }
 
 /// Returns the directories that `node` must create before a task can start there.
+///
+/// # Errors
+/// The node lacks a path or a volume that it must not create.
 pub(super) fn missing_on<'a>(
     pass: &PlanPass<'a>,
     service: &Service,
     revision: u64,
     node: &Node,
 ) -> Result<Vec<&'a str>, Obstacle> {
+    known_data::check_externals(pass.input, service, node).map_err(Obstacle::Here)?;
     let mut missing = Vec::new();
     let name = node.display_name();
     for (path, is_writable) in paths(pass, service, revision) {
@@ -229,19 +232,22 @@ pub(super) fn missing_on<'a>(
         };
         match record.nodes.get(&node.id) {
             Some(Creating) => {}
-            Some(_) if is_volatile_path(path) && record.is_created => {}
-            Some(_) => return Err(Obstacle::Here(gone(pass, service, path, node))),
+            // Each boot empties such a path, so no data is lost unless this agent has seen some there.
+            Some(_)
+                if is_volatile_path(path)
+                    && (record.is_created || !is_holder(pass.input, path, node)) => {}
+            Some(_) => return Err(Obstacle::Here(gone(service, path, node))),
             None => {
                 let mut holders = known_data::holders(pass.input, path);
                 holders.retain(|_| is_writable);
                 if holders.iter().any(|holder| holder.id == node.id) {
-                    return Err(Obstacle::Here(gone(pass, service, path, node)));
+                    return Err(Obstacle::Here(gone(service, path, node)));
                 }
                 check_others(pass, service, path, is_on_disk).map_err(Obstacle::Elsewhere)?;
                 if let Some(holder) = holders.first()
                     && volumes::is_sticky(pass.input.state, service)
                 {
-                    return Err(Obstacle::Elsewhere(gone(pass, service, path, holder)));
+                    return Err(Obstacle::Elsewhere(gone(service, path, holder)));
                 }
                 check_former_path(pass, service, revision, path).map_err(Obstacle::Here)?;
             }
@@ -251,29 +257,20 @@ pub(super) fn missing_on<'a>(
     Ok(missing)
 }
 
-/// Says that `node` has lost `path`. One command creates all that the service's stack has lost there.
-fn gone(pass: &PlanPass<'_>, service: &Service, path: &str, node: &Node) -> String {
-    let input = pass.input;
-    let stack = service.spec.labels.get(STACK_LABEL);
-    let services = stack
-        .into_iter()
-        .flat_map(|stack| input.state.stack_services(stack));
-    let all = services.flat_map(|service| paths(pass, service, service.revision));
-    let is_gone = |other: &&str| {
-        let found = answer(input, &node.id, other, pass.paths[*other].round);
-        let holders = known_data::holders(input, other);
-        matches!(found, Some(PathState::Missing { .. }))
-            && holders.iter().any(|holder| holder.id == node.id)
-    };
-    let mut lost: BTreeSet<&str> = all.map(|(other, _)| other).filter(is_gone).collect();
-    lost.insert(path);
-    let words: Vec<_> = lost.into_iter().map(shell_word).collect();
-    let operand = stack.map(|stack| format!(" {stack}")).unwrap_or_default();
+fn is_holder(input: PlanInput<'_>, path: &str, node: &Node) -> bool {
+    let holders = known_data::holders(input, path);
+    holders.iter().any(|holder| holder.id == node.id)
+}
+
+/// Says that `node` has lost `path`.
+fn gone(service: &Service, path: &str, node: &Node) -> String {
+    let ServiceSpec { name, labels, .. } = &service.spec;
     format!(
-        "bind source path {path} is gone from {}: put it back, restore it with `skep backup restore \
-         --force FILE{operand}`, or start empty with `mkdir -p {}` on that board",
+        "bind source path {path} is gone from {}: put it back, restore it with `{}`, or start empty \
+         with `{}`",
         node.display_name(),
-        words.join(" ")
+        restore_command(labels),
+        accept_command(name, labels)
     )
 }
 
@@ -350,7 +347,10 @@ fn check_others(
         Ok(())
     } else {
         Err(format!(
-            "bind source path {path} was on a node that has been removed: `skep backup restore --force FILE PROJECT` brings it back, or else {remedy}"
+            "bind source path {path} was on a board that has been removed: run `{}`, or start without \
+             that data with `{}`",
+            restore_command(&spec.labels),
+            accept_command(&spec.name, &spec.labels)
         ))
     }
 }

@@ -1,15 +1,16 @@
-//! Finds the services that the leader does not roll back by itself, because a step has started.
+//! Finds the services that the leader does not roll back by itself, because their data has changed.
 //!
-//! A migration that has begun has changed the data. Its older version may refuse that data, and
-//! older services may damage it. Only the owner can choose between that and a correction.
+//! A step that has begun has changed the data, and so may a new image. The older version may refuse
+//! that data, or damage it. Only the owner can choose between that and a correction.
 //!
-//! Invariant: nothing is stored of this. The failed revision stays the current one, and each leader
-//! finds the same services from the history and the tasks.
+//! Invariant: the failed revision stays the current one, and each leader finds the same services from
+//! the history and the tasks.
 
 use super::*;
 use crate::state::spec_diff::is_same_task;
-use skep_model::replication::WaysBack;
-use skep_model::stack::StackHistory;
+use crate::volumes::points;
+use skep_model::data_report::data_title;
+use skep_model::stack::{StackContent, StackHistory};
 
 /// The part of a project that stays at its current revision when that fails.
 #[derive(Debug)]
@@ -18,8 +19,10 @@ pub(crate) struct KeptServices {
     pub(crate) target: u64,
     /// The steps that have started, and that the target lacks or has with another task.
     steps: BTreeSet<String>,
-    /// Those steps, what they depend on, and what depends on them. A service that only the target
-    /// has stays removed.
+    /// The services whose new images have changed their data, or may have.
+    writers: BTreeSet<String>,
+    /// Those steps, what they depend on and what depends on them, and those writers with all services
+    /// whose older images would meet their data. A service that only the target has stays removed.
     services: BTreeSet<String>,
     /// What precedes the name that a service has in the project's files.
     prefix: String,
@@ -49,7 +52,17 @@ impl KeptServices {
             is_own && is_compose(&spec.labels) && !earlier.service(name).is_some_and(is_same)
         };
         let changed: Vec<&str> = steps.started().filter(is_changed).collect();
-        if changed.is_empty() {
+        let mut writers = history.rollout.changed_data.clone();
+        let may_return = |name: &str| {
+            !steps.contains(name)
+                && state
+                    .service_named(name)
+                    .is_some_and(|service| fits_either_data(state, service))
+        };
+        let sharers = older_images_on_data_of(state, &earlier, &writers);
+        // A writer that may return matters only for the older images of other services.
+        writers.retain(|name| !may_return(name) || sharers.iter().any(|other| !may_return(other)));
+        if changed.is_empty() && writers.is_empty() {
             return None;
         }
         // A service's older version meets the step's data too, so its dependencies count as well.
@@ -59,6 +72,9 @@ impl KeptServices {
         }
         let mut services = graph.with_dependencies(changed.iter().copied());
         services.extend(graph.with_dependants(changed.iter().copied()));
+        services.extend(sharers);
+        services.extend(writers.iter().map(String::as_str));
+        services.retain(|name| !may_return(name));
         // A new service has no older version, so those that stay and need it would lose it.
         let needed = steps.graph().with_dependencies(services.iter().copied());
         let is_new = |name: &&str| earlier.service(name).is_none();
@@ -70,6 +86,7 @@ impl KeptServices {
             prefix: format!("{stack}_"),
             steps: changed.into_iter().map(str::to_owned).collect(),
             services: services.into_iter().map(str::to_owned).collect(),
+            writers,
         })
     }
 
@@ -103,8 +120,20 @@ impl KeptServices {
         self.list(&self.steps)
     }
 
-    pub(crate) fn service_names(&self) -> String {
-        self.list(&self.services)
+    /// Says which services stay at the failed revision, and why.
+    pub(crate) fn describe(&self) -> String {
+        let cause = if self.steps.is_empty() {
+            format!(
+                "the new image of {} has changed the data, or may have",
+                self.list(&self.writers)
+            )
+        } else {
+            format!("the step {} has started", self.step_names())
+        };
+        format!(
+            "{cause}, so these services are not rolled back: {}",
+            self.list(&self.services)
+        )
     }
 
     /// Names the other services, which have returned to the target.
@@ -114,11 +143,44 @@ impl KeptServices {
     }
 
     /// Tells the owner how to go on.
-    pub(crate) fn ways_out(&self, ways_back: WaysBack<'_>) -> String {
+    pub(crate) fn ways_out(&self, state: &State, stack: &str) -> String {
         format!(
-            "deploy a correction, or return to the older services with `{}`, which leaves the data as \
-             the step has left it",
-            ways_back.rollback(self.target)
+            "deploy a correction, return to the older services and their data with `{}`, or start \
+             them on the data as it is with `{}`",
+            points::way_back_with_data(state, stack, self.target),
+            state.ways_back(stack).rollback(self.target)
         )
     }
+}
+
+/// Returns true if the owner has said that the service's older and newer versions can use the same data.
+pub(crate) fn fits_either_data(state: &State, service: &Service) -> bool {
+    service.spec.update_config.as_ref().is_some_and(|config| {
+        let starts_first =
+            config.order == "start-first" && !volumes::forbids_overlap(state, service);
+        config.failure_action == "rollback" || starts_first
+    })
+}
+
+/// Returns the services that a rollback to `earlier` would start with an older image on data to which
+/// one of the `writers` writes.
+fn older_images_on_data_of<'a>(
+    state: &State,
+    earlier: &'a StackContent,
+    writers: &BTreeSet<String>,
+) -> Vec<&'a str> {
+    let written = writers.iter().filter_map(|name| state.service_named(name));
+    let written = written.flat_map(|service| &service.spec.task_template.container_spec.mounts);
+    let written: BTreeSet<&str> = written.filter_map(data_title).collect();
+    let meets_data = |old: &&ServiceSpec| {
+        let container = &old.task_template.container_spec;
+        let current = state.service_named(&old.name);
+        let is_older = current.is_none_or(|current| {
+            current.spec.task_template.container_spec.image != container.image
+        });
+        let mut titles = container.mounts.iter().filter_map(data_title);
+        is_older && titles.any(|title| written.contains(title))
+    };
+    let found = earlier.services.iter().filter(meets_data);
+    found.map(|old| old.name.as_str()).collect()
 }

@@ -2,9 +2,11 @@
 //! and finds the data that is gone.
 
 use super::*;
-use crate::volumes::known::{KnownData, Writers};
+use crate::volumes::known::{self, KnownData, Writers};
+use crate::volumes::{User, VolumeCopy, VolumeRecord};
 use skep_model::backup::BackedUpData;
 use skep_model::data_report::{DataReport, data_title};
+use skep_model::data_terms::{accept_command, restore_command};
 use skep_model::identity::{Comparison, compare};
 use skep_units::shell_word;
 
@@ -65,10 +67,8 @@ pub(super) fn review(pass: &mut PlanPass<'_>) {
             let services = writers.of(title);
             let record = records.entry(title).or_default();
             if !services.is_empty() || record.copies.contains_key(&holder) {
-                let tasks = services.iter().map(|service| &service.spec.task_template);
-                let forced_updates = tasks.map(|task| task.force_update % RESTART_UNIT).sum();
                 let copy = record.copies.entry(holder).or_default();
-                copy.follow(seen, forced_updates);
+                copy.follow(seen, state.version());
             }
         }
     }
@@ -112,6 +112,25 @@ pub(super) fn holders<'a>(input: PlanInput<'a>, title: &str) -> Vec<&'a Node> {
     nodes.filter(is_known).collect()
 }
 
+/// Returns the nodes that have had a local volume which no node has any more.
+pub(super) fn lacking_holders<'a>(input: PlanInput<'a>, volume: &str) -> Vec<&'a Node> {
+    let state = input.state;
+    let storage = |node: &Node| input.reaches.storage(&node.id);
+    let lacks = |node: &&Node| storage(node).is_some_and(|storage| storage.lacks(volume));
+    // The owner may have moved the volume to another node.
+    let has_copy =
+        |node: &Node| storage(node).is_some_and(|storage| storage.backing(volume).is_some());
+    let mut holders = holders(input, volume);
+    if volume.starts_with('/')
+        || !holders.iter().all(lacks)
+        || state.nodes().any(has_copy)
+        || state.replicated_volume(volume).is_some()
+    {
+        holders.clear();
+    }
+    holders
+}
+
 /// Returns why the service's tasks wait, if they would start on an empty volume in place of one that
 /// has disappeared.
 pub(super) fn gone_volume(input: PlanInput<'_>, service: &Service) -> Option<String> {
@@ -120,31 +139,107 @@ pub(super) fn gone_volume(input: PlanInput<'_>, service: &Service) -> Option<Str
     let named = volumes::local_mounts(&service.spec.task_template).filter_map(data_title);
     let kept = state.record_ids::<KnownData>(format!("{name}."));
     let kept = kept.filter(|volume| is_kept_volume_of(name, volume));
-    let titles = named.chain(kept).filter(|title| !title.starts_with('/'));
-    for volume in titles {
-        let holders = holders(input, volume);
-        let lacks = |node: &Node| {
-            let storage = input.reaches.storage(&node.id);
-            storage.is_some_and(|storage| storage.lacks(volume))
-        };
-        let has_copy = |node: &Node| {
-            let storage = input.reaches.storage(&node.id);
-            storage.is_some_and(|storage| storage.backing(volume).is_some())
-        };
-        // The owner may have moved the volume to another node.
-        if let Some(holder) = holders.first()
-            && holders.iter().copied().all(lacks)
-            && !state.nodes().any(has_copy)
-            && state.replicated_volume(volume).is_none()
-            && volumes::is_sticky(state, service)
-        {
-            let host = shell_word(holder.display_name());
-            return Some(format!(
-                "volume {volume} is gone from {host}: put it back and reboot, restore it with `skep \
-                 volume import --node {host} {volume} BACKUP`, or start empty with `skep --node \
-                 {host} volume create {volume}`"
-            ));
+    named.chain(kept).find_map(|volume| {
+        let holder = *lacking_holders(input, volume).first()?;
+        let record: KnownData = state.record(volume)?;
+        if record.copies.get(&holder.id)?.may_start_empty || !volumes::is_sticky(state, service) {
+            return None;
         }
+        let host = shell_word(holder.display_name());
+        Some(format!(
+            "volume {volume} is gone from {host}: put it back and reboot, restore it with `skep \
+             volume import --node {host} {volume} BACKUP`, or start empty with `{}`",
+            accept_command(name, &service.spec.labels)
+        ))
+    })
+}
+
+/// Returns the node to which the owner has brought the data that a task's slot had on a removed node.
+///
+/// # Errors
+/// No node has that data, so the task waits.
+pub(super) fn home_after_removal(
+    input: PlanInput<'_>,
+    service: &Service,
+    task: &Assignment,
+) -> Result<Option<NodeId>, String> {
+    let state = input.state;
+    let user = User::of(service, task);
+    let mut home = None;
+    for volume in volumes::of_task(state, task) {
+        let name = &volume.name;
+        let record: VolumeRecord = state.record(name).unwrap_or_default();
+        // A service that has never run shares the copy that other services have used.
+        let shares =
+            volume.is_per_slot || volumes::is_single(service) || is_compose(&service.spec.labels);
+        let shared = || record.used_copies().next().filter(|_| shares);
+        let Some(lost) = record.copy_of(&user).or_else(shared) else {
+            continue;
+        };
+        if state.node(&lost.node).is_some() || !volumes::is_sticky(state, service) {
+            continue;
+        }
+        let has_data = |node: &&Node| {
+            let storage = input.reaches.storage(&node.id);
+            let is_there = storage.is_some_and(|storage| storage.backing(name).is_some());
+            let seen = report(input, &node.id).and_then(|report| report.seen.get(name));
+            // A copy that a task has used before is older, unless files have been put into it since.
+            let is_filled = |copy: &VolumeCopy| {
+                copy.users.is_empty() && seen.is_some_and(|seen| seen.is_placed)
+            };
+            is_there
+                && (record.copy_on(&node.id).is_none_or(is_filled)
+                    || has_returned(input, name, &lost.node, &node.id))
+        };
+        let Some(node) = state.nodes().find(has_data) else {
+            return Err(format!(
+                "volume {name} was on {}, which has been removed: run `{}`, or start without that \
+                 data with `{}`",
+                lost.hostname,
+                restore_command(&service.spec.labels),
+                accept_command(&service.spec.name, &service.spec.labels)
+            ));
+        };
+        home = home.or(Some(node.id.clone()));
     }
-    None
+    Ok(home)
+}
+
+/// Fails if the node lacks a volume that the service's file calls external.
+pub(super) fn check_externals(
+    input: PlanInput<'_>,
+    service: &Service,
+    node: &Node,
+) -> Result<(), String> {
+    let storage = input.reaches.storage(&node.id);
+    let mounts = &service.spec.task_template.container_spec.mounts;
+    let is_lacking = |name: &&str| {
+        let recorded = || {
+            input
+                .state
+                .record::<VolumeRecord>(name)
+                .is_some_and(|record| record.copy_on(&node.id).is_some())
+        };
+        let listed = storage.and_then(|storage| storage.volumes.as_ref());
+        let is_there = listed.map_or_else(recorded, |volumes| volumes.contains_key(*name));
+        !is_there
+            && mounts.iter().any(|mount| mount.source == *name)
+            && input.state.replicated_volume(name).is_none()
+    };
+    match external_volumes(&service.spec.labels).find(is_lacking) {
+        None => Ok(()),
+        Some(name) => Err(format!(
+            "the external volume {name} is not on {host}: create it with `skep --node {host} volume \
+             create {name}`, and the options that it needs",
+            host = shell_word(node.display_name())
+        )),
+    }
+}
+
+/// Returns true if the task was made before the leader learnt that its node has the wrong data. It may
+/// have started on that, as after a boot from an old image of the card.
+pub(super) fn may_run_on_wrong_data(state: &State, task: &Assignment) -> bool {
+    let copies = known::copies_of(state, task).into_values();
+    let mut mismatches = copies.filter_map(|copy| copy.mismatch);
+    mismatches.any(|mismatch| task.born <= mismatch.since)
 }

@@ -10,9 +10,11 @@
 //! Invariant: planning is level-triggered. Once a plan has been applied, planning again
 //! yields no changes.
 
+mod acceptance;
 mod addresses;
 mod autopilot;
 mod host_paths;
+mod isolation;
 mod kept;
 mod known_data;
 mod node_availability;
@@ -29,11 +31,12 @@ mod steps;
 mod volume_records;
 
 pub use crate::state::spec_diff::RevisionComparer;
-pub(crate) use kept::KeptServices;
+pub(crate) use acceptance::accept_data;
+pub(crate) use kept::{KeptServices, fits_either_data};
 pub use node_availability::{LivenessTracker, NodeLiveness};
 pub use planner::Planner;
 pub(crate) use replication::orders::order_restore;
-pub(crate) use replication::release_warnings::{add_release_warnings, lacking_point};
+pub(crate) use replication::release_points::{check_release, lacking_point};
 pub(crate) use replication::requests::evaluate as evaluate_volume_request;
 pub(crate) use results::recorded as recorded_results;
 pub(crate) use slots::{WantedSlot, wanted_slots};
@@ -169,6 +172,7 @@ impl<'a> PlanInput<'a> {
         if liveness == NodeLiveness::Down
             && self.fenced_until(task).is_none()
             && !self.is_sticky(task)
+            && !self.is_unfenced_writer(task)
         {
             return false;
         }
@@ -271,6 +275,12 @@ impl PlanInput<'_> {
         let service = self.state.service(&assignment.service);
         service.is_some_and(|it| volumes::is_sticky(self.state, it))
             && !self.has_lost_primary(assignment)
+    }
+
+    /// Returns true if the task may go on writing to a file server for as long as its node is cut off.
+    fn is_unfenced_writer(&self, task: &Assignment) -> bool {
+        let service = self.state.service(&task.service);
+        service.is_some_and(is_sole_writer) && !self.is_fenced(task)
     }
 
     /// Returns true if a task that runs once may have done so on a node that is down. It keeps its slot

@@ -60,12 +60,7 @@ impl Planner {
     pub fn note(&mut self, state: &State, change: &Change) {
         self.stale_nodes.on_change(state, change);
         self.are_volumes_stale |= matches!(change, Change::RemoveService(_));
-        // The owner accepts other data than the recorded one with a forced update.
-        if let Change::PutService(service) = change {
-            let count = |service: &Service| service.spec.task_template.force_update;
-            let before = state.service(&service.id);
-            self.are_volumes_stale |= before.is_some_and(|before| count(before) != count(service));
-        }
+
         let record = state.record_change(change);
         // A removed service's record lasts only as long as one of the places that it names, and
         // until its successor has a record.
@@ -77,9 +72,14 @@ impl Planner {
             ];
             let is_place = places.iter().any(|kind| kind.name == record.kind.name);
             is_place && matches!(change, Change::RemoveFile(_))
-                || [records::SERVICE_DATA.name, records::HOST_PATH.name].contains(&record.kind.name)
+                || [
+                    records::SERVICE_DATA.name,
+                    records::HOST_PATH.name,
+                    records::KNOWN_DATA.name,
+                ]
+                .contains(&record.kind.name)
         });
-        if record.is_some_and(|record| record.kind.affects_plans) {
+        if record.is_some_and(|record| record.kind.affects_plans) || has_mismatch(change) {
             self.settled.clear();
         }
         match change {
@@ -133,7 +133,10 @@ impl Planner {
             }
             self.unchecked.pop_first();
         }
-        let changes = super::replication::review(input, random, &mut self.volume_timers);
+        let mut changes = super::isolation::review(input);
+        if changes.is_empty() {
+            changes = super::replication::review(input, random, &mut self.volume_timers);
+        }
         if !changes.is_empty() {
             return Plan {
                 changes,
@@ -254,6 +257,12 @@ impl Planner {
             .min();
         plan
     }
+}
+
+/// Returns true if a change records that a node has the wrong data, whose tasks must then stop.
+fn has_mismatch(change: &Change) -> bool {
+    let record = State::changed_record::<volumes::known::KnownData>(change);
+    record.is_some_and(|(_, record)| record.copies.values().any(|copy| copy.mismatch.is_some()))
 }
 
 /// Returns the service that a change belongs to.

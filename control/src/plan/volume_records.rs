@@ -97,13 +97,7 @@ fn note_start(
     let own = record.copy_of(&user);
     let here = record.copy_on(&node.id);
     if own.is_some_and(|copy| copy.node == node.id) {
-        // Where no copy is left to remove, the next task ends the warning.
-        let is_over = |it: &Separation| {
-            let is_gone = it.from == it.to || state.node(&it.from).is_none();
-            let noted = state.assignment(&it.assignment);
-            it.user == user && is_gone && noted.is_none_or(|noted| noted.born < task.born)
-        };
-        return record.separations.retain(|separation| !is_over(separation));
+        return;
     }
     if !task.is_live() && here.is_some_and(|copy| copy.users.is_empty()) && own.is_none() {
         // A job that completed here before the volume's other users moved on.

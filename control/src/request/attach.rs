@@ -140,6 +140,7 @@ mod tests {
                 data_paths: &Vec::<IpAddr>::new,
                 listeners: &BTreeMap::<NodeId, Vec<Listener>>::new,
                 observed: &BTreeMap::new(),
+                storage: &Default::default(),
                 has_volume: &|_| false,
                 is_lease_expired: &|_| false,
                 time: LeaderTime::default(),

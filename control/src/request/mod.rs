@@ -169,6 +169,12 @@ pub enum Request {
     TagImage(String, ImageTag),
     /// Shows or changes a replicated volume.
     Volume(replication::VolumeRequest),
+    /// Makes this manager the only one, if no other answers. With a leader, it changes nothing.
+    LeadAlone,
+    /// Lets a service start on the data that is there now. The reply's warnings name what that gives up.
+    AcceptData {
+        service: String,
+    },
     /// Changes where alerts go, or records which were sent.
     Alerts(skep_model::alerts::AlertRequest),
     /// Creates or revokes a client's key.
@@ -245,6 +251,8 @@ pub(crate) struct Context<'a> {
     /// Returns the ports used by host processes on each node.
     pub(crate) listeners: &'a dyn Fn() -> BTreeMap<NodeId, Vec<Listener>>,
     pub(crate) observed: &'a BTreeMap<AssignmentId, Observed>,
+    /// What each node has reported of its disks.
+    pub(crate) storage: &'a BTreeMap<NodeId, std::sync::Arc<NodeStorage>>,
     /// Returns true if a node reports a volume of this name.
     pub(crate) has_volume: &'a dyn Fn(&str) -> bool,
     /// Returns true if a node has been down long enough to have stopped its fenced tasks.
@@ -289,6 +297,10 @@ fn dispatch(context: &mut Context<'_>, request: Request) -> Outcome {
         Request::CaRotate(rotate) => swarm::rotate_ca(context, *rotate),
         Request::CaRetire => swarm::retire_ca(context),
         Request::NodePrune => node::prune(context),
+        Request::LeadAlone => Ok(Accepted {
+            changes: Vec::new(),
+            reply: RequestReply::Done,
+        }),
         Request::SwarmLeave { .. } => Err(ApiError::internal(
             "a swarm leave request must be handled by the local node",
         )),
@@ -349,9 +361,10 @@ fn dispatch(context: &mut Context<'_>, request: Request) -> Outcome {
         Request::Restore(_) => Err(swarm::already_in_swarm()),
         Request::Stack(_) => Err(ApiError::internal("a stack is not a single request")),
         Request::DataRestore(_) => Err(ApiError::internal("a restore is not a single request")),
-        Request::Volume(_) | Request::RestorePoints(_) | Request::Reboot(..) => {
-            Err(ApiError::unavailable(skep_model::error::NOT_THE_LEADER))
-        }
+        Request::Volume(_)
+        | Request::RestorePoints(_)
+        | Request::AcceptData { .. }
+        | Request::Reboot(..) => Err(ApiError::unavailable(skep_model::error::NOT_THE_LEADER)),
         Request::Upgrade(request) => upgrade::evaluate(context, *request),
         Request::Os(request) => os::evaluate(context, *request),
     }

@@ -6,10 +6,10 @@
 //! may return to older data, and the condition `DataLeftBehind` then names the newer.
 
 use super::Context;
-use crate::state::revise::leaves_data;
 use crate::volumes::data::{ServiceData, holder, removal_command};
 use crate::volumes::{self, VolumeRecord};
 use skep_model::error::ApiError;
+use skep_model::leaves_data;
 use skep_model::replication::{is_adopted, keeps_volumes, stands_for};
 use skep_model::stack::StackHistory;
 use skep_model::{
@@ -380,8 +380,8 @@ fn advice(service: &str, before: &Mount, after: &Mount, facts: &Facts<'_>) -> St
     }
     if from.is_bind {
         let keep = if is_project(after) {
-            "deploy from that directory on its node, with --project-files=false for skep's \
-             \"stack deploy\" or \"bundle create\""
+            "deploy with \"skep compose up\", or give --project-files=false to \
+             \"bundle create\""
         } else {
             "undo that"
         };

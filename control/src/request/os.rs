@@ -197,6 +197,7 @@ mod tests {
                 data_paths: &Vec::new,
                 listeners: &BTreeMap::new,
                 observed: &BTreeMap::new(),
+                storage: &Default::default(),
                 has_volume: &|_| false,
                 is_lease_expired: &|_| false,
                 time: LeaderTime::default(),

@@ -27,6 +27,7 @@ pub(super) fn create(context: &mut Context<'_>, mut spec: ServiceSpec) -> Outcom
     let id = ServiceId::from(context.random.id());
     let (ports, mut warnings) = allocate_ports(context, &id, &spec, &[])?;
     warnings.extend(super::mount_sources::check_successor(context, &spec)?);
+    warnings.extend(volumes_made_anew(context, &spec));
     let service = Service {
         id,
         ports,
@@ -42,6 +43,41 @@ pub(super) fn create(context: &mut Context<'_>, mut spec: ServiceSpec) -> Outcom
         ..Service::default()
     };
     Ok(accept_revision(context.state, service, warnings))
+}
+
+/// Names each volume that a board has, and of which a task on another board would get an empty one.
+fn volumes_made_anew(context: &Context<'_>, spec: &ServiceSpec) -> Vec<String> {
+    // A project's containers go to the board that has their volumes.
+    if is_compose(&spec.labels) {
+        return Vec::new();
+    }
+    let rules = constraint::Constraint::from_placement(spec.task_template.placement.as_ref());
+    let is_allowed = |node: &&Node| rules.iter().all(|rule| rule.is_met_by(node));
+    let is_single = !spec.mode.is_global() && spec.mode.replicas() <= 1;
+    let warn = |mount: &Mount| {
+        let volume = &mount.source;
+        if external_volumes(&spec.labels).any(|name| name == volume)
+            || context.state.replicated_volume(volume).is_some()
+        {
+            return None;
+        }
+        let backing = |node: &Node| context.storage.get(&node.id)?.backing(volume);
+        let holder = context.state.nodes().find(|node| backing(node).is_some())?;
+        let allowed = || context.state.nodes().filter(is_allowed);
+        // The scheduler takes a single task to a board that has the volume on its own disk.
+        if is_single && allowed().any(|node| backing(node) == Some(VolumeBacking::Local)) {
+            return None;
+        }
+        let lacking = allowed().filter(|node| backing(node).is_none());
+        let lacking = short_list(lacking.map(|node| node.display_name().to_owned()));
+        (!lacking.is_empty()).then(|| format!(
+            "volume {volume} is on {holder}, and a task of {} on {lacking} gets a new, empty one: to \
+             share its files, add the constraint node.hostname=={holder}",
+            spec.name,
+            holder = holder.display_name()
+        ))
+    };
+    local_mounts(&spec.task_template).filter_map(warn).collect()
 }
 
 /// Only a rollback returns to a container that a project has replaced.
@@ -88,8 +124,7 @@ fn ignored_order_warning(state: &State, service: &Service) -> Option<String> {
     let is_ignored = |service: &Service| {
         let update = service.spec.update_config.as_ref();
         update.is_some_and(|update| update.order == "start-first")
-            && crate::volumes::is_sticky(state, service)
-            && !may_overlap(&service.spec.labels)
+            && crate::volumes::forbids_overlap(state, service)
     };
     (is_ignored(service) && !state.service(&service.id).is_some_and(is_ignored)).then(|| {
         format!(

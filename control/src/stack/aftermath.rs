@@ -1,7 +1,10 @@
 //! Says what a failed revision has left: what runs in its place, and the way back for its data.
 
 use super::*;
+use crate::plan::fits_either_data;
+use crate::state::dependencies::awaited_steps;
 use crate::view::View;
+use crate::volumes::points;
 
 /// Says what runs instead of a revision that failed. Returns `None` while a rollback is under way.
 pub(super) fn sequel(history: &StackHistory, failed: &StackRevision) -> Option<String> {
@@ -35,36 +38,38 @@ pub(super) fn sequel(history: &StackHistory, failed: &StackRevision) -> Option<S
     })
 }
 
-/// Returns the advice on how to undo what a failed revision may have done to the data. A rollback
-/// changes no data.
+/// Says that the leader's rollback has left the data alone, and how to return that too.
 pub(super) fn data_remedy(view: View<'_>, stack: &str, history: &StackHistory) -> String {
     let rollout = &history.rollout;
-    // A new stack has had no earlier data to change, and an owner's rollback is no migration.
-    let is_way_back = rollout.rolled_back_from.is_some() && !rollout.is_automatic;
-    let is_first = history.revisions.len() < 2;
-    if !view.stack_has_data(stack) || is_first && !rollout.inherits_data || is_way_back {
+    if rollout.inherits_data && has_restore_points(view, stack, rollout.revision) {
+        let remedy = view.state.ways_back(stack).other_points("VOLUME");
+        return format!(" The data stays as it is: to return it, {remedy}.");
+    }
+    if !rollout.is_automatic || !view.stack_has_data(stack) {
         return String::new();
     }
-    let ways_back = view.state.ways_back(stack);
-    let has_points = has_restore_points(view, stack, rollout.revision);
-    let remedy = if has_points && is_first && ways_back.is_project {
-        format!(
-            "run `skep compose -p {stack} stop`, and {}",
-            ways_back.other_points("VOLUME")
-        )
-    } else if has_points && is_first {
-        "`skep volume points VOLUME` lists the point from before it, and `skep volume restore VOLUME POINT` \
-         returns to that"
-            .to_owned()
-    } else if has_points {
-        let command = ways_back.rollback_with_data(None);
-        format!("`{command}` returns to the data from before it")
-    } else {
-        format!(
-            "only a backup undoes that, at the cost of all later writes: `skep backup restore --force FILE {stack}`"
-        )
+    let command = points::way_back_with_data(view.state, stack, rollout.revision);
+    format!(" The data stays as it is: `{command}` returns it too, and loses the later writes.")
+}
+
+/// Names the services of a new project that a failed release may leave at their new version.
+pub(super) fn limits_of_rollback(state: &State, stack: &str) -> Option<Notice> {
+    let may_stay = |service: &&Service| {
+        let mut mounts = service.spec.task_template.container_spec.mounts.iter();
+        (mounts.any(holds_data) || awaited_steps(state, service).next().is_some())
+            && !runs_once(&service.spec.labels, &service.spec.task_template)
+            && !fits_either_data(state, service)
     };
-    format!("\nThe failed revision may have changed the data. If it has, {remedy}.")
+    let services = state.revision_services(stack).filter(may_stay);
+    let names = short_list(
+        services.map(|service| ComposeNames::service_in_files(&service.spec).to_owned()),
+    );
+    (!names.is_empty()).then(|| {
+        Notice::note(format!(
+            "A failed release that has changed the data will not roll back {names}, unless \
+         deploy.update_config has failure_action: rollback."
+        ))
+    })
 }
 
 /// Returns true if the data can return to its state before the latest release that has failed.

@@ -311,6 +311,7 @@ fn own_labels(spec: &ServiceSpec) -> Labels {
         CONTAINER_OPTIONS_LABEL,
         CREATE_DIRS_LABEL,
         STOPPED_LABEL,
+        EXTERNAL_VOLUMES_LABEL,
         NODE_REMOVED_LABEL,
         RESTART_UNSTATED_LABEL,
         replication::ADOPT_LABEL,

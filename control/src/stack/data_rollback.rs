@@ -17,7 +17,14 @@ pub(super) fn commit_due(context: &mut Context<'_>, evidence: Evidence<'_>) -> V
     let step = order.label.release.clone().unwrap_or_default();
     let mut transaction = Transaction::new(context);
     let committed = rollback::requested(&mut transaction, evidence, &step.stack, Some(step.to))
-        .and_then(|()| update::follow_rollout(&mut transaction, state, &step.stack, true))
+        .and_then(|()| {
+            update::follow_rollout(
+                &mut transaction,
+                state,
+                &step.stack,
+                update::Cause::RollbackWithData,
+            )
+        })
         .and_then(|()| transaction.put_record(&order.key(), &order));
     let Err(error) = committed else {
         let (changes, _) = transaction.finish();

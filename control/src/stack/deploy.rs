@@ -4,6 +4,7 @@ use super::history::History;
 use super::*;
 use crate::state::dependencies::waits_for_itself;
 use crate::volumes::data::ServiceData;
+
 use skep_model::project::{Operation, Verb};
 
 /// The source of a revision that other clients or commands made.
@@ -84,6 +85,10 @@ fn commit(
     }
     let mut history = History::read(evidence.state, &stack);
     let before = content::capture(evidence.state, &stack);
+    if before.services.is_empty() && options.rollback_on_failure && options.keeps_steps {
+        let note = aftermath::limits_of_rollback(transaction.state(), &stack);
+        transaction.report.warnings.extend(note);
+    }
     // A service that starts again gets a rollout, so that the client waits for the leader's verdict.
     let starts_service = transaction.report.changes.iter().any(|change| {
         let before = evidence.state.service_named(&change.service);
@@ -123,6 +128,8 @@ fn commit(
             rollout.inherits_data = named
                 .iter()
                 .any(|name| ServiceData::of_removed(evidence.state, name).is_some());
+            // Nobody could free space for a site or a restore, and only a rollback would end the wait.
+            rollout.needs_points = options.rollback_on_failure && !options.is_stored();
         }
     }
     if let Some(content) = history.contents.get_mut(&history.record.rollout.revision) {

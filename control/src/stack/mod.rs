@@ -11,7 +11,7 @@
 //! | `restart_defaults`, `externals` | complete and check what a project's files leave to the fleet |
 //! | `data_restore` | the services' part in the restore of a backup |
 //! | `data_rollback` | the services' part in a rollback with data |
-//! | `update`, `update_data` | the release of an automatic update, and the data that it concerns |
+//! | `update`, `update_data`, `isolation` | the release of an automatic update, and the data that it concerns |
 //! | `changes`, `revision_changes` | name what a deploy changes, and what each revision has changed |
 //! | `content`, `history` | what a revision holds, and which revisions are kept |
 //! | `releases`, `moved_data` | the guards against an older bundle, and against a start on other data |
@@ -20,6 +20,7 @@
 //! | `moved_containers` | names the containers that a move to another node has left behind |
 //! | `platforms` | the guard against a service that no node can run |
 //! | `origins` | says where each project has come from |
+//! | `new_images` | finds out what a failed revision has done to the data |
 //! | `progress` | judges each slot, and each service |
 //! | `watch`, `supervisor` | decide a revision's outcome, record it, and roll back |
 //!
@@ -27,7 +28,8 @@
 //! - An operation is one log entry, together with its history. A refused one changes nothing.
 //! - Every object passes the same validation as in a request of its own.
 //! - The last revision that worked stays in the history, and an automatic rollback returns to it.
-//! - No automatic rollback undoes a project's step that has started, unless its deploy has asked for that.
+//! - No automatic rollback starts an older image on data that a step or a newer image has changed, unless
+//!   the owner has asked for that.
 
 mod addresses;
 mod aftermath;
@@ -41,9 +43,11 @@ mod difference;
 mod externals;
 mod files;
 mod history;
+mod isolation;
 mod lines;
 mod moved_containers;
 mod moved_data;
+mod new_images;
 mod offline;
 mod operations;
 mod origins;
@@ -101,23 +105,40 @@ pub(crate) fn evaluate(
     evidence: Evidence<'_>,
     request: StackRequest,
 ) -> Result<Accepted, ApiError> {
+    evaluate_and_check(context, evidence, request, |_, _| Ok(()))
+}
+
+/// Like [`evaluate`], but `check` may refuse the changes, also those of a dry run.
+pub(crate) fn evaluate_and_check(
+    context: &mut Context<'_>,
+    evidence: Evidence<'_>,
+    request: StackRequest,
+    check: impl FnOnce(&[Change], &mut StackReport) -> Result<(), ApiError>,
+) -> Result<Accepted, ApiError> {
+    let is_dry_run = request.is_dry_run();
     let mut transaction = Transaction::new(context);
-    let is_dry_run = match &request {
-        StackRequest::Deploy(deploy) => deploy.options.dry_run,
-        StackRequest::Operate { order, .. } => order.is_dry_run,
-        _ => false,
-    };
+
     match request {
         StackRequest::Deploy(deploy) => {
             let stack = deploy.stack.clone();
             deploy::run(&mut transaction, evidence, *deploy)?;
             data_rollback::accept_data(&mut transaction, &stack);
-            update::follow_rollout(&mut transaction, evidence.state, &stack, false)?;
+            update::follow_rollout(
+                &mut transaction,
+                evidence.state,
+                &stack,
+                update::Cause::Deploy,
+            )?;
         }
         StackRequest::Rollback { stack, revision } => {
             rollback::requested(&mut transaction, evidence, &stack, revision)?;
             data_rollback::accept_data(&mut transaction, &stack);
-            update::follow_rollout(&mut transaction, evidence.state, &stack, false)?;
+            update::follow_rollout(
+                &mut transaction,
+                evidence.state,
+                &stack,
+                update::Cause::Rollback,
+            )?;
         }
         StackRequest::Operate {
             stack,
@@ -130,7 +151,8 @@ pub(crate) fn evaluate(
         }
         StackRequest::KeepPassphrase(passphrase) => transaction.put_record("", &passphrase)?,
     }
-    let (changes, report) = transaction.finish();
+    let (changes, mut report) = transaction.finish();
+    check(&changes, &mut report)?;
     Ok(Accepted {
         changes: if is_dry_run { Vec::new() } else { changes },
         reply: RequestReply::Stack(Box::new(report)),

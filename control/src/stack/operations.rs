@@ -237,6 +237,6 @@ fn follow_known_revision(
     rollout.since = evidence.state.version();
     rollout.rolled_back_from = Some(left);
     history.store(transaction)?;
-    update::follow_rollout(transaction, evidence.state, stack, false)?;
+    update::follow_rollout(transaction, evidence.state, stack, update::Cause::Rollback)?;
     Ok(Some(number))
 }

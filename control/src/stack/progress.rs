@@ -9,6 +9,7 @@ use crate::plan::{StepJudge, Steps, WantedSlot, wanted_slots};
 use crate::state::spec_diff::is_same_task;
 use crate::view::View;
 use crate::volumes;
+use crate::volumes::points;
 use ServicePhase::*;
 use skep_model::calendar::is_scheduled;
 use skep_model::constraint::Constraint;
@@ -442,10 +443,13 @@ impl<'a> Evidence<'a> {
             order.failure.is_none() && stack.is_some_and(|stack| order.stacks.contains(stack))
         };
         if adoptions.iter().any(|adoption| adoption.error.is_some())
-            || state.update_without_point(service).is_some()
+            || points::release_without_point(state, service).is_some()
         {
             Failed
-        } else if !adoptions.is_empty() || state.records().any(|(_, order)| is_held(order)) {
+        } else if !adoptions.is_empty()
+            || stack.is_some_and(|stack| state.isolation(stack).is_some())
+            || state.records().any(|(_, order)| is_held(order))
+        {
             Starting
         } else {
             Blocked

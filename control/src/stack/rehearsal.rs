@@ -53,6 +53,7 @@ impl Rehearsal {
             data_paths: &Vec::new,
             listeners: &BTreeMap::new,
             observed,
+            storage: &BTreeMap::new(),
             has_volume: &|_| false,
             is_lease_expired: &|_| false,
             time: LeaderTime::default(),

@@ -147,6 +147,13 @@ pub(super) fn run(
         spare_networks: spare.map(|network| network.name.clone()).collect(),
         removed_while_stopped: deploy::removed_while_stopped(&history, transaction.state(), &after),
         inherits_data: false,
+        needs_points: false,
+        changed_data: BTreeSet::new(),
+        unchanged_data: if is_automatic {
+            history.record.rollout.unchanged_data.clone()
+        } else {
+            BTreeSet::new()
+        },
     };
     history.contents.insert(target, after);
     history.set_status(RevisionStatus::Deploying, "");

@@ -136,7 +136,7 @@ fn conclude(
     let Some(update) = evidence.state.current_update(stack) else {
         return record_verdict(context, evidence, stack, verdict, true);
     };
-    let may_roll_back = !update::awaits_data(evidence.state, &update);
+    let may_roll_back = !update::awaits_data(evidence.state, stack, &update);
     let changes = record_verdict(context, evidence, stack, verdict, may_roll_back)?;
     let mut transaction = Transaction::new(context);
     transaction.apply(changes);
@@ -168,6 +168,9 @@ fn record_verdict(
     let subject = format!("revision {} of stack {stack}", rollout.revision);
     history.set_status(status, &message);
     history.blame(failed_task.clone());
+    if status == RevisionStatus::Failed && !rollout.rolls_back_steps {
+        new_images::judge(evidence, context.storage, stack, &mut history.record);
+    }
     if status == RevisionStatus::Failed && rollout.rollback_on_failure && may_roll_back {
         let kept = evidence.kept_services(stack, &history.record);
         let outcome = match &kept {
@@ -232,10 +235,9 @@ fn roll_back_except(
         }
     };
     history.append_message(&format!(
-        "; the step {} has started, so these services are not rolled back: {}{rest}; {}",
-        kept.step_names(),
-        kept.service_names(),
-        kept.ways_out(transaction.state().ways_back(stack))
+        "; {}{rest}; {}",
+        kept.describe(),
+        kept.ways_out(transaction.state(), stack)
     ));
     transaction.put_record(stack, &history.record)?;
     let (changes, _) = transaction.finish();

@@ -3,20 +3,20 @@
 //! Invariants:
 //! - The release, the update's record and the meaning of its tags change in one log entry. So does
 //!   each verdict, with the update's stage.
-//! - The data goes back by itself only if the release has never been `deployed`. Its earlier images
-//!   then return only together with that data.
+//! - The data goes back by itself only if the release has failed in isolation, so that nobody has learnt
+//!   of a write since its point. Its earlier images then return only together with that data.
 
 use super::update_data::{Safeguard, UpdateScope};
 use super::*;
-use skep_model::data_restore::{DataRestore, RestoreStep};
+use crate::volumes::points;
+
 use skep_model::project_files::ProjectFiles;
 use skep_model::replication::ReleaseLog;
 use skep_model::updates::*;
 
 /// The digests of one image that a project remembers as tried.
 const TRIED_MAX: usize = 8;
-/// The attempts to return the data. Other services may go on writing to it, so a later one would
-/// take more from the owner than the update has.
+/// The attempts to return the data. The project stays isolated meanwhile.
 const UNDO_TRIES_MAX: u32 = 5;
 /// Maximum length of a stored error, in bytes.
 const MESSAGE_BYTES_MAX: usize = 400;
@@ -140,6 +140,9 @@ fn begin(
         (Ok(Safeguard::Backup), None) => return Err(ApiError::conflict("it has no new backup")),
         (Err(unprotected), _) => return Err(ApiError::conflict(unprotected.reason)),
     };
+    if let Protection::Point { volumes, .. } = &protection {
+        record.isolation = isolation::arrange(state, stack, &scope.changed, volumes);
+    }
     let mut update = Update {
         protection,
         ..Update::default()
@@ -172,7 +175,17 @@ fn begin(
     deploy::run(transaction, evidence, deploy)?;
 
     let mut history: StackHistory = transaction.state().record(stack).unwrap_or_default();
-    history.rollout.services.extend(scope.with_dependants);
+    // The services that wait for the end of an isolation cannot show whether the update works.
+    let runs = |name: &String| {
+        record
+            .isolation
+            .as_ref()
+            .is_none_or(|isolation| isolation.services.contains(name))
+    };
+    history
+        .rollout
+        .services
+        .extend(scope.with_dependants.into_iter().filter(runs));
     update.to = history.rollout.revision;
     update.since = history.rollout.since;
     update.from = history
@@ -239,12 +252,12 @@ fn move_tags(transaction: &mut Transaction<'_, '_>, update: &Update) -> Result<(
     Ok(())
 }
 
-/// Returns true if a failure of the update's release must get no ordinary rollback, because that
-/// would start the earlier images on data which the new ones may have migrated.
-pub(super) fn awaits_data(state: &State, update: &Update) -> bool {
+/// Returns true if a failure of the update's release gets no ordinary rollback, because its data goes
+/// back too.
+pub(super) fn awaits_data(state: &State, stack: &str, update: &Update) -> bool {
     update.is_under_way()
-        && update.protection != Protection::NoData
-        && state.missed_point(update).is_none()
+        && state.isolation(stack).is_some()
+        && points::missed_point(state, stack).is_none()
 }
 
 /// Follows the changes with which the leader has recorded a verdict on the update or its rollback.
@@ -262,31 +275,44 @@ pub(super) fn follow_verdict(
         return Ok(());
     };
     name_point(state, &mut update);
-    let restore: Option<DataRestore> = state.record("");
     match (update.stage, revision.status) {
         // The services of a restore are stopped, which looks as if they had recovered.
-        (Undoing, _) if restore.is_some_and(|restore| restore.is_open()) => return Ok(()),
+        (Undoing, _) if state.is_changing_data(stack) => return Ok(()),
+        (Undone, _)
+            if record.isolation.is_some()
+                && history
+                    .current()
+                    .is_some_and(|old| old.status == RevisionStatus::Failed) =>
+        {
+            record.needs_network = true;
+            forget_attempts(&mut record, &update, update.images.keys());
+            judge_again(transaction, stack)?;
+        }
         (_, RevisionStatus::Deployed) if history.rollout.revision == update.to => {
             update.stage = Deployed;
+            // The dependants that an isolation has held back count for the probation.
+            let images = update.images.keys().cloned().collect();
+            let mut history = history.clone();
+            history
+                .rollout
+                .services
+                .extend(UpdateScope::of(state, stack, &images).with_dependants);
+            transaction.put_record(stack, &history)?;
         }
         (Deploying, RevisionStatus::Interrupted) => {
             record.latest = None;
             return store(transaction, stack, record);
         }
         (Deploying | Deployed, RevisionStatus::Failed) => {
-            let missed = state.missed_point(&update);
-            let missed = missed.filter(|_| update.stage == Deploying);
+            let missed = points::missed_point(state, stack);
             update.failure = shortened(missed.as_ref().unwrap_or(&revision.message));
-            let to_retry = if missed.is_some() {
+            let to_retry: BTreeSet<String> = if missed.is_some() {
                 update.images.keys().cloned().collect()
             } else {
                 blameless_images(evidence, stack, &update)
             };
-            for name in to_retry {
-                let tried = &mut record.images.entry(name.clone()).or_default().tried;
-                tried.retain(|digest| *digest != update.images[&name].digest);
-            }
-            if awaits_data(state, &update) {
+            forget_attempts(&mut record, &update, &to_retry);
+            if awaits_data(state, stack, &update) {
                 update.stage = Undoing;
             } else {
                 update.stage = if missed.is_some() {
@@ -302,6 +328,35 @@ pub(super) fn follow_verdict(
     }
     record.latest = Some(update);
     store(transaction, stack, record)
+}
+
+/// Lets the fleet try these images of an update again.
+fn forget_attempts<'a>(
+    record: &mut ProjectUpdates,
+    update: &Update,
+    images: impl IntoIterator<Item = &'a String>,
+) {
+    for name in images {
+        let tried = &mut record.images.entry(name.clone()).or_default().tried;
+        tried.retain(|digest| *digest != update.images[name].digest);
+    }
+}
+
+/// Gives the old images, which have failed in isolation, a new verdict without it.
+fn judge_again(transaction: &mut Transaction<'_, '_>, stack: &str) -> Result<(), ApiError> {
+    let state = transaction.state();
+    let mut history = super::history::History::read(state, stack);
+    history.set_status(RevisionStatus::Deploying, "");
+    let resumed = state.revision_services(stack).filter_map(|service| {
+        let status = service.resumed_update()?;
+        Some(Change::SetUpdateStatus {
+            service: service.id.clone(),
+            status,
+        })
+    });
+    let resumed: Vec<Change> = resumed.collect();
+    transaction.apply(resumed);
+    transaction.put_record(stack, &history.record)
 }
 
 fn name_point(state: &State, update: &mut Update) {
@@ -357,44 +412,61 @@ fn return_tags(
     Ok(())
 }
 
+/// What has given a project a new rollout.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cause {
+    Deploy,
+    Rollback,
+    RollbackWithData,
+}
+
 /// Follows a deploy or a rollback of the project. `before` is the state without it.
 pub(super) fn follow_rollout(
     transaction: &mut Transaction<'_, '_>,
     before: &State,
     stack: &str,
-    has_returned_volumes: bool,
+    cause: Cause,
 ) -> Result<(), ApiError> {
-    let Some(mut update) = before.current_update(stack).filter(Update::is_under_way) else {
+    let Some(mut update) = before.current_update(stack) else {
         return Ok(());
     };
     let mut history: StackHistory = transaction.state().record(stack).unwrap_or_default();
     if history.rollout.since == update.since {
         return Ok(());
     }
-    let restore: Option<DataRestore> = before.record("");
-    let is_restored =
-        restore.is_some_and(|restore| restore.step() == Some(RestoreStep::Deploy(stack)));
-    if !has_returned_volumes && !is_restored {
-        name_point(before, &mut update);
-        if let Some(command) = update.way_back(before.ways_back(stack)) {
-            transaction.warn(format!(
-                "this ends the automatic update to {}, so the fleet will not take back what \
-                 that has done to the data: `{command}` does",
-                update.image_names()
-            ));
+    name_point(before, &mut update);
+    match (cause, update.stage) {
+        // A deploy that changes no service leaves the update as it is.
+        (Cause::Deploy, _) if history.rollout.revision == update.to => {}
+        (Cause::RollbackWithData, UpdateStage::Undoing) => {
+            // The failure stays a condition until the owner deploys or accepts it, as any other does.
+            history.rollout.is_automatic = true;
+            history.rollout.rolled_back_from = Some(update.to);
+            transaction.put_record(stack, &history)?;
+            update.stage = UpdateStage::Undone;
+            return_tags(transaction, stack, &update)?;
         }
-        return Ok(());
+        (
+            Cause::Rollback | Cause::RollbackWithData,
+            UpdateStage::RolledBack | UpdateStage::Stuck,
+        ) => {
+            return return_tags(transaction, stack, &update);
+        }
+        _ => {
+            let way_back = update.way_back(before.ways_back(stack));
+            if let Some(command) =
+                way_back.filter(|_| update.is_under_way() && cause != Cause::RollbackWithData)
+            {
+                transaction.warn(format!(
+                    "this ends the automatic update to {}, so the fleet will not take back what \
+                     that has done to the data: `{command}` does",
+                    update.image_names()
+                ));
+            }
+            return Ok(());
+        }
     }
-    if update.stage != UpdateStage::Undoing {
-        return Ok(());
-    }
-    // The failure stays a condition until the owner deploys or accepts it, as any other does.
-    history.rollout.is_automatic = true;
-    history.rollout.rolled_back_from = Some(update.to);
-    transaction.put_record(stack, &history)?;
-    update.stage = UpdateStage::Undone;
     update.since = history.rollout.since;
-    return_tags(transaction, stack, &update)?;
     let mut record: ProjectUpdates = before.record(stack).unwrap_or_default();
     record.latest = Some(update);
     store(transaction, stack, record)
@@ -417,6 +489,16 @@ impl Evidence<'_> {
         }
         if state.is_changing_data(stack) {
             return Some("a restore or a restore point is under way".to_owned());
+        }
+        let runs_command = |service: &Service| {
+            let mut tasks = state.assignments_of(&service.id);
+            is_one_off(&service.spec.labels) && tasks.any(|task| self.may_have_process(task))
+        };
+        // An isolation would stop that command halfway.
+        if state.stack_services(stack).any(runs_command)
+            && matches!(scope.safeguard(state), Ok(Safeguard::Point(_)))
+        {
+            return Some("a container of `compose run` is running".to_owned());
         }
         let history: StackHistory = state.record(stack).unwrap_or_default();
         if let Some(revision) = history.current()

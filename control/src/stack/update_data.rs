@@ -3,17 +3,19 @@
 use super::*;
 use crate::state::dependencies::DependencyGraph;
 use crate::volumes;
+use crate::volumes::points;
 use skep_model::nightly::NightlyBackup;
-use skep_model::replication::PointPolicy;
+
 use skep_model::updates::{ProjectUpdates, name_and_digest};
 use std::path::Path;
 
 /// The services of one project that an update of some images concerns, by their names.
 #[derive(Debug, Default)]
 pub(crate) struct UpdateScope {
+    stack: String,
     /// They get a new image.
     pub(crate) changed: BTreeSet<String>,
-    /// Those, and all that they depend on. A new image may migrate the data of each.
+    /// Those, and all that they depend on. A new image would be blamed for the lack of each.
     pub(crate) with_dependencies: BTreeSet<String>,
     /// The changed ones, and all that depend on them. A new image may break each.
     pub(crate) with_dependants: BTreeSet<String>,
@@ -62,6 +64,7 @@ impl UpdateScope {
             names.map(|name| (*name).to_owned()).collect()
         };
         Self {
+            stack: stack.to_owned(),
             with_dependencies: within(graph.with_dependencies(changed.iter().copied())),
             with_dependants: within(graph.with_dependants(changed.iter().copied())),
             changed: within(changed),
@@ -73,11 +76,12 @@ impl UpdateScope {
             check_image_volumes(state, service)?;
         }
         let mut places = Places::default();
-        for service in services_named(state, &self.with_dependencies) {
+        // A new image may migrate any database of its project, whether or not `depends_on` names that.
+        for service in state.revision_services(&self.stack) {
             let listed = service.spec.labels.get(NO_BACKUP_LABEL);
             places.add(state, service, listed.map_or("", String::as_str));
         }
-        self.check_other_writers(state, &places)?;
+
         if !places.on_servers.is_empty() {
             return Err(Unprotected {
                 reason: format!(
@@ -114,43 +118,6 @@ impl UpdateScope {
             ),
             remedy: remedy.to_owned(),
         })
-    }
-
-    /// Fails if a service that has no part in the update writes to these places, because their
-    /// return would take its writes back too.
-    fn check_other_writers(&self, state: &State, places: &Places) -> Result<(), Unprotected> {
-        let nodes_of = |service: &Service| {
-            let tasks = state.assignments_of(&service.id);
-            tasks.filter_map(|task| task.node.clone()).collect()
-        };
-        let nodes: BTreeSet<NodeId> = services_named(state, &self.with_dependencies)
-            .flat_map(nodes_of)
-            .collect();
-        for service in state.services() {
-            let name = &service.spec.name;
-            let takes_part =
-                self.with_dependencies.contains(name) || self.with_dependants.contains(name);
-            // The same name or path on another board is other data.
-            let own_nodes: BTreeSet<NodeId> = nodes_of(service);
-            if takes_part || nodes.is_disjoint(&own_nodes) {
-                continue;
-            }
-            let mut written = Places::default();
-            written.add(state, service, "");
-            if let Some(place) = places.shared_with(&written) {
-                return Err(Unprotected {
-                    reason: format!(
-                        "service {name} writes to {place} too, and would lose its writes if that \
-                         data were taken back"
-                    ),
-                    remedy: format!(
-                        "mount it read-only in one of the services, or name the mount's target in \
-                         the updated service's label {NO_BACKUP_LABEL} unless it has restore points"
-                    ),
-                });
-            }
-        }
-        Ok(())
     }
 }
 
@@ -200,15 +167,6 @@ pub(crate) fn follows_tag(spec: &ServiceSpec) -> bool {
 }
 
 impl Places {
-    /// Returns one of these places that is, contains or lies within one of `other`.
-    fn shared_with(&self, other: &Self) -> Option<&String> {
-        let overlaps = |own: &Path, place: &Path| own.starts_with(place) || place.starts_with(own);
-        self.with_points.union(&self.only_in_backups).find(|own| {
-            let mut places = other.with_points.union(&other.only_in_backups);
-            places.any(|place| overlaps(Path::new(own), Path::new(place)))
-        })
-    }
-
     /// `listed` has the targets of the mounts whose data need not come back.
     fn add(&mut self, state: &State, service: &Service, listed: &str) {
         let spec = &service.spec;
@@ -218,7 +176,7 @@ impl Places {
             if let Some(path) = data_path(mount) {
                 let path = is_wanted(mount).then(|| path.to_owned());
                 self.only_in_backups.extend(path);
-            } else if is_on_server(mount) {
+            } else if writes_to_server(mount) {
                 let name = is_wanted(mount).then(|| mount.source.clone());
                 self.on_servers.extend(name);
             }
@@ -227,7 +185,7 @@ impl Places {
             if mount.is_some_and(|mount| !holds_data(mount) || data_path(mount).is_some()) {
                 return;
             }
-            if gets_points(state, &name) {
+            if points::gets_points(state, &name) {
                 self.with_points.insert(name);
             } else if mount.is_none_or(is_wanted) {
                 self.only_in_backups.insert(name);
@@ -246,24 +204,4 @@ impl Places {
             }
         }
     }
-}
-
-fn is_on_server(mount: &Mount) -> bool {
-    let driver = mount.volume_options.iter();
-    let mut drivers = driver.flat_map(|options| &options.driver_config);
-    drivers.any(|driver| {
-        let kind = driver.options.get("type").map_or("", String::as_str);
-        VolumeBacking::of(&driver.options) == VolumeBacking::Elsewhere
-            && !["tmpfs", "ramfs"].contains(&kind)
-    })
-}
-
-/// Returns true if the volume's options give it a restore point before each release.
-fn gets_points(state: &State, name: &str) -> bool {
-    let Some(record) = state.replicated_volume(name) else {
-        return false;
-    };
-    let policy: PointPolicy = state.record(name).unwrap_or_default();
-    let has_place = record.options.copies > 1 || state.nodes().nth(1).is_none();
-    has_place && policy.keep_ms != Some(0) && policy.release.is_some()
 }

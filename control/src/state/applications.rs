@@ -126,11 +126,6 @@ pub fn uses_saved(spec: &ServiceSpec, saved: &SavedVolume) -> bool {
     is_kept_volume_of(&spec.name, &saved.name) || mounts_of_saved(spec, saved).next().is_some()
 }
 
-/// Returns true if the service's tasks may write to this volume or path.
-pub fn writes_saved(spec: &ServiceSpec, saved: &SavedVolume) -> bool {
-    is_kept_volume_of(&spec.name, &saved.name) || mounts_of_saved(spec, saved).any(holds_data)
-}
-
 /// Returns the service's mounts of this volume or path, or of a part of it.
 pub fn mounts_of_saved<'a>(
     spec: &'a ServiceSpec,

@@ -1,6 +1,7 @@
 //! Decides which services are fenced for their volumes, and with which lease.
 //!
-//! Invariant: every task that may write to a volume that fails over by itself is fenced.
+//! Invariant: every task that may write to a volume that fails over by itself is fenced. The only
+//! writer of a volume on a file server is fenced too, or else it is not replaced while its node is down.
 
 use crate::state::{Change, State};
 use skep_model::replication::{Options, ReplicatedVolume, replicate_options, written_failover};
@@ -56,6 +57,21 @@ fn fails_over(state: &State, service: &Service) -> bool {
         }
 }
 
+/// Returns true if the service is the only writer of a volume on a file server, and the fleet could
+/// replace its task. Otherwise a node that has lost the leader would stop that task for nothing.
+fn moves_between_nodes(state: &State, service: &Service) -> bool {
+    let spec = &service.spec;
+    if !is_sole_writer(service) || is_sticky(&spec.labels) || has_data_on_node(&spec.task_template)
+    {
+        return false;
+    }
+    let rules = constraint::Constraint::from_placement(spec.task_template.placement.as_ref());
+    let mut allowed = state
+        .nodes()
+        .filter(|node| rules.iter().all(|rule| rule.is_met_by(node)));
+    state.nodes_managing().nth(MANAGERS_MIN - 1).is_some() && allowed.nth(1).is_some()
+}
+
 /// Returns how long the group of volumes that these services mount waits for a failed node, in
 /// milliseconds. Their tasks' leases and the failover both have this time.
 pub(crate) fn group_wait_ms(state: &State, users: &[&Service]) -> u64 {
@@ -90,7 +106,15 @@ fn groups_of(state: &State, service: &Service) -> BTreeSet<(String, NodeId)> {
 
 /// Returns the time that a failover of the service's volumes waits, if one can happen by itself.
 pub(crate) fn delay_ms(state: &State, service: &Service) -> Option<u64> {
-    if !fails_over(state, service) {
+    // A task that runs unfenced waits for its node, so no container restarts only to get a fence.
+    let keeps_unfenced_tasks = || {
+        let current = state.revision(&service.id, service.revision);
+        current.is_some_and(|current| {
+            !is_fenced(&current.service_labels) && current.task == service.spec.task_template
+        })
+    };
+    let is_replaced = moves_between_nodes(state, service) && !keeps_unfenced_tasks();
+    if !is_replaced && !fails_over(state, service) {
         return None;
     }
     let groups = groups_of(state, service);
@@ -119,7 +143,9 @@ pub(crate) fn revise(state: &State) -> Vec<Change> {
             None => wanted.is_some() && !is_fenced(labels),
         }
     };
-    let with_data = state.services().filter(|service| may_have_volumes(service));
+    let with_data = state
+        .services()
+        .filter(|service| may_have_volumes(service) || is_sole_writer(service));
     let outdated = with_data.filter(is_outdated);
     outdated
         .flat_map(|service| state.revise_service(service.clone()))

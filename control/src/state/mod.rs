@@ -26,7 +26,7 @@ mod version;
 
 pub use applications::{
     Application, ReadOnlySource, leave_later_data, may_run_on, mounts_of_saved, read_only_sources,
-    uses_saved, writes_saved,
+    uses_saved,
 };
 pub(crate) use backup::RESTORE_INDEX_JUMP;
 pub use backup::{BACKUP_BYTES_MAX, Backup, LogPosition};

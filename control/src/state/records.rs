@@ -524,6 +524,14 @@ impl State {
         Some(RecordChange { kind, id, action })
     }
 
+    /// Returns the ID and the new body of a record of this kind that `change` stores.
+    pub(crate) fn changed_record<T: Record>(change: &Change) -> Option<(&str, T)> {
+        let Change::PutFile(file) = change else {
+            return None;
+        };
+        Some((T::KIND.id(&file.id)?, T::from_bytes(&file.spec.data)?))
+    }
+
     /// Returns the key and body of each record that the leader sends to nodes.
     pub(crate) fn records_for_nodes(&self) -> BTreeMap<FileId, Vec<u8>> {
         let kinds = KINDS.iter().filter(|kind| kind.is_sent_to_nodes);
@@ -674,7 +682,11 @@ mod compat {
         skep_compat::json::<skep_model::os::OsOrder>("os-order");
         skep_compat::json::<skep_model::backup::BackupLog>("backup-log");
         skep_compat::json::<skep_model::backup::BackedUpData>("backed-up-data");
-        skep_compat::json::<skep_model::data_restore::DataRestore>("restore");
+        // That list only repeated some of a report's `Warnings`.
+        skep_compat::json_without::<skep_model::data_restore::DataRestore>(
+            "restore",
+            &["UrgentWarnings"],
+        );
         skep_compat::json::<skep_model::data_restore::RestorePlan>("restore-plan");
         skep_compat::json::<skep_model::replication::FailoverLog>("volume-failovers");
         skep_compat::json::<skep_model::updates::ProjectUpdates>("image-updates");

@@ -103,12 +103,6 @@ impl State {
     }
 }
 
-/// Returns true if a service's labels allow it to leave the data that it has at `target` behind.
-pub(crate) fn leaves_data(labels: &Labels, target: &str) -> bool {
-    let left = labels.get(LEAVE_DATA_LABEL);
-    left.is_some_and(|left| lists_target(left, target))
-}
-
 /// Returns true if both revisions produce the same tasks.
 fn is_equivalent(current: &Revision, next: &Revision) -> bool {
     let mut next = next.clone();

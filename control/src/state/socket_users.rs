@@ -17,7 +17,7 @@ const SOCKETS: [&str; 4] = [
     "/run/skep/skep.sock",
 ];
 
-fn mounts_socket(task: &TaskSpec) -> bool {
+pub(crate) fn mounts_socket(task: &TaskSpec) -> bool {
     let mounts = task.container_spec.mounts.iter();
     let mut binds = mounts.filter(|mount| mount.kind == "bind");
     binds.any(|bind| {

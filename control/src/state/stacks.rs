@@ -5,7 +5,8 @@ use super::*;
 use skep_model::error::ApiError;
 use skep_model::origin::ProjectServices;
 use skep_model::stack::{BundlePassphrase, StackContent, StackHistory};
-use skep_model::updates::{ProjectUpdates, Protection, Update, UpdateStage};
+use skep_model::updates::Isolation;
+use skep_model::updates::{ProjectUpdates, Update};
 
 impl Record for StackHistory {
     const KIND: &'static RecordKind = &STACK;
@@ -102,18 +103,6 @@ impl State {
             || orders.any(|(_, order)| order.failure.is_none() && order.stacks.contains(stack))
     }
 
-    /// Returns why an update has not got the restore point that it relies on.
-    pub(crate) fn missed_point(&self, update: &Update) -> Option<String> {
-        let Protection::Point { volumes, .. } = &update.protection else {
-            return None;
-        };
-        volumes.iter().find_map(|volume| {
-            let log: replication::ReleaseLog = self.record(volume)?;
-            let reason = log.attempt_at(update.to)?.missed.as_ref()?;
-            Some(format!("volume {volume} has no restore point: {reason}"))
-        })
-    }
-
     /// Returns the update that the present rollout of a stack belongs to.
     pub(crate) fn current_update(&self, stack: &str) -> Option<Update> {
         let update = self.record::<ProjectUpdates>(stack)?.latest?;
@@ -121,11 +110,9 @@ impl State {
         (update.since == history.rollout.since).then_some(update)
     }
 
-    /// Returns why no new task of a service may start: its update would run without a way back.
-    pub(crate) fn update_without_point(&self, service: &Service) -> Option<String> {
-        let update = self.current_update(service.spec.labels.get(STACK_LABEL)?)?;
-        self.missed_point(&update)
-            .filter(|_| update.stage == UpdateStage::Deploying)
+    /// Returns the isolation of a stack's tasks, also if the update that needs it has just ended.
+    pub(crate) fn isolation(&self, stack: &str) -> Option<Isolation> {
+        self.record::<ProjectUpdates>(stack)?.isolation
     }
 
     /// Returns the service specs of all retained revisions of stacks. Each call decodes them.

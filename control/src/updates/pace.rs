@@ -400,24 +400,23 @@ fn undo(state: &State, project: &str, update: Update) -> Option<Step> {
     if update.stage != UpdateStage::Undoing || state.is_changing_data(project) {
         return None;
     }
-    let undo = match update.protection {
-        Protection::NoData => return None,
-        Protection::Point { name, volumes } => UpdateWork::ReturnToPoint {
-            revision: update.from,
-            point: name,
-            volumes,
-        },
-        Protection::Backup { name, services, .. } => {
-            let nightly: NightlyBackup = state.record("").unwrap_or_default();
-            UpdateWork::RestoreBackup {
-                schedule: nightly.schedule.unwrap_or_default(),
-                name,
-                services,
-            }
+    let kind = match update.protection {
+        Protection::Point { name, .. } if state.isolation(project).is_some() => {
+            StepKind::Work(UpdateWork::ReturnToPoint {
+                revision: update.from,
+                point: name,
+            })
         }
+        // 0.5.0 has begun it, and has let others write meanwhile.
+        _ => StepKind::Request(UpdateRequest::UndoFailed {
+            since: update.since,
+            message: "others may have written since".to_owned(),
+        }),
     };
     Some(Step {
+        project: project.to_owned(),
+        images: BTreeSet::new(),
+        kind,
         undoes: Some(update.since),
-        ..work(project, BTreeSet::new(), undo)
     })
 }

@@ -101,6 +101,9 @@ impl Wanted<'_> {
         if self.record.tried.contains(&newer.latest) {
             return Standing::Refused;
         }
+        if let Some(drawback) = &newer.drawback {
+            return Standing::Waiting(Wait::Other(drawback.clone()));
+        }
         let scope = self.scope(view.state());
         if let Err(unprotected) = scope.safeguard(view.state()) {
             return Standing::Waiting(Wait::Protection(unprotected));

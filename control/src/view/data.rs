@@ -43,6 +43,12 @@ impl View<'_> {
         data_paths(self.state)
     }
 
+    /// Returns the directories whose data has moved into a project's volume.
+    pub fn left_paths(&self) -> Vec<String> {
+        let records = self.state.records::<ServiceData>();
+        records.flat_map(|(_, record)| record.left_paths).collect()
+    }
+
     /// Returns the volumes and paths whose data was on a node that has been removed, each with the
     /// name of its service. A path has `bound`.
     pub fn lost_data(&self) -> Vec<(String, SavedVolume)> {
@@ -254,6 +260,7 @@ fn data_paths(state: &State) -> Vec<DataPlace> {
             for mount in &record.mounts {
                 places.extend(data_path(mount).map(|path| DataPlace {
                     path: path.to_owned(),
+                    target: mount.target.clone(),
                     node: node.id.clone(),
                     hostname: node.description.hostname.clone(),
                     service: service.to_owned(),

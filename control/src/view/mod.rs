@@ -7,6 +7,7 @@ pub(crate) mod history;
 mod key_holders;
 mod slots;
 mod storage;
+mod takeover;
 mod tasks;
 
 pub(crate) use key_holders::RemovedHolder;
@@ -117,6 +118,8 @@ pub struct View<'a> {
     pub(crate) liveness: &'a Liveness,
     /// What the nodes have reported of their disks. `None` unless this node is the leader.
     pub(crate) storage: Option<&'a BTreeMap<NodeId, Arc<NodeStorage>>>,
+    /// What this node reports of its own.
+    pub(crate) own_storage: &'a NodeStorage,
     pub(crate) all_routes: &'a dyn ClusterRoutes,
     pub(crate) volumes: &'a dyn VolumeStatuses,
     pub(crate) stored_files: &'a BTreeSet<FileId>,

@@ -8,7 +8,6 @@
 use super::{VolumeRecord, kept_volumes};
 use crate::state::State;
 use crate::state::records::{Record, RecordKind, SERVICE_DATA};
-use crate::state::revise::leaves_data;
 use serde::{Deserialize, Serialize};
 use skep_model::origin::repository;
 use skep_model::*;
@@ -37,6 +36,9 @@ pub(crate) struct ServiceData {
     /// Those of them whose writes it lacks, because a rollback has returned it to an older volume.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) newer_volumes: BTreeSet<String>,
+    /// The directories of a node that it has written to before their project's volume took their place.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) left_paths: BTreeSet<String>,
 }
 
 /// A service's data on a node that has been removed.
@@ -90,6 +92,18 @@ impl ServiceData {
     pub(crate) fn succeed(&mut self, earlier: &Self, labels: &Labels) {
         self.left_volumes.clone_from(&earlier.left_volumes);
         self.newer_volumes.clone_from(&earlier.newer_volumes);
+        self.left_paths.clone_from(&earlier.left_paths);
+        for before in &earlier.mounts {
+            if self
+                .mounts
+                .iter()
+                .any(|after| replication::stands_for(after, before))
+            {
+                self.left_paths.insert(before.source.clone());
+            }
+        }
+        let is_bound = |path: &String| self.mounts.iter().any(|mount| mount.source == *path);
+        self.left_paths.retain(|path| !is_bound(path));
         for before in earlier.mounts.iter().filter(|mount| mount.kind == "volume") {
             let is_successor =
                 |after: &&Mount| after.target == before.target && after.source != before.source;

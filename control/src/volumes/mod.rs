@@ -7,11 +7,12 @@
 pub(crate) mod damage;
 pub(crate) mod data;
 pub(crate) mod known;
+pub(crate) mod points;
 mod record;
 pub(crate) mod stacks;
 pub(crate) mod unprotected;
 
-pub(crate) use record::{Separation, User, VolumeRecord};
+pub(crate) use record::{Separation, User, VolumeCopy, VolumeRecord};
 pub(crate) use skep_model::{binds_data, has_local, is_single, local_mounts, may_have_volumes};
 
 use crate::state::State;
@@ -166,25 +167,41 @@ fn expand(mount: &Mount, revision: &Revision, slot: u64, digit: &str) -> Option<
     Some(spec.mounts.pop()?.source)
 }
 
-/// Returns true if the service's tasks wait for the nodes that they ran on, by its own labels, by
-/// the swarm's or for a replicated volume.
+/// Returns true if the service's tasks wait for the nodes that they ran on, because their data is there.
 pub(crate) fn is_sticky(state: &State, service: &Service) -> bool {
     let spec = &service.spec;
     if has_replicated(state, service) {
         return true;
     }
     label_bool(&spec.labels, STICKY_LABEL).unwrap_or_else(|| {
-        if is_compose(&spec.labels) {
+        let task = &spec.task_template;
+        if spec.mode.is_global() {
+            false
+        } else if is_compose(&spec.labels) {
             // Every volume is data, also one that only the image declares.
-            let has_kept = || kept_volumes(state, service, 1).next().is_some();
-            return !spec.mode.is_global() && (has_data(&spec.task_template) || has_kept());
-        }
-        has_local(&spec.task_template)
-            && !spec.mode.is_global()
-            && state
+            has_data(task) || kept_volumes(state, service, 1).next().is_some()
+        } else {
+            let of_swarm = state
                 .cluster()
-                .is_some_and(|cluster| skep_model::is_sticky(&cluster.spec.labels))
+                .and_then(|cluster| label_bool(&cluster.spec.labels, STICKY_LABEL));
+            has_data_on_node(task) && of_swarm != Some(false)
+        }
     })
+}
+
+/// Returns true if the service's data keeps an old task and its successor from running at once.
+pub(crate) fn forbids_overlap(state: &State, service: &Service) -> bool {
+    let spec = &service.spec;
+    let only_reads = || {
+        let mut mounts = spec.task_template.container_spec.mounts.iter();
+        mounts.all(|mount| mount.read_only || mount.kind == "tmpfs")
+            && kept_volumes(state, service, 1).next().is_none()
+            && !spec.labels.contains_key(STICKY_LABEL)
+            && !has_replicated(state, service)
+    };
+    // Two servers on one directory lose writes, unless their owner says that they do not.
+    is_sole_writer(service)
+        || is_sticky(state, service) && !may_overlap(&spec.labels) && !only_reads()
 }
 
 /// Returns the volumes whose data the task's slot has left on another node.

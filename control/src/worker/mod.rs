@@ -38,6 +38,7 @@ pub struct TaskRun {
     pub task: TaskId,
     /// The name of the task and of its container.
     pub name: String,
+    pub assignment: AssignmentId,
     pub slot: u64,
     pub service: ServiceId,
     pub service_name: String,
@@ -63,6 +64,7 @@ impl TaskRun {
         Self {
             task: task.clone(),
             name: task_name(&assigned.service_name, assigned.slot, Some(node), task),
+            assignment: assigned.id.clone(),
             slot: assigned.slot,
             service: assigned.service.clone(),
             service_name: assigned.service_name.clone(),
@@ -105,6 +107,8 @@ pub enum Step {
 /// An event from the executor. The events of one task arrive in order, and duplicates are harmless.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Observation {
+    /// What the node has seen of its tasks' data. It is for the leader, and the worker ignores it.
+    Data(Box<skep_model::data_report::DataReport>),
     Prepared {
         task: TaskId,
         container: ContainerId,
@@ -199,9 +203,10 @@ impl Observation {
             | Self::Lost { task }
             | Self::Removed { task }
             | Self::Used { task, .. } => Some(task),
-            Self::LocalStarted { .. } | Self::LocalExited { .. } | Self::LocalForgotten { .. } => {
-                None
-            }
+            Self::Data(_)
+            | Self::LocalStarted { .. }
+            | Self::LocalExited { .. }
+            | Self::LocalForgotten { .. } => None,
         }
     }
 }

@@ -62,7 +62,7 @@ impl Board {
     /// Runs a script in a container with the labels and mounts that Compose would give it.
     fn in_docker(&self, option: &str, script: &str) -> String {
         let line = format!(
-            "run {option} --name shop-web-1 -l com.docker.compose.project=shop -v shop_data:/data \
+            "run {option} --name shop-web-1 -l com.docker.compose.project=shop -l com.docker.compose.service=web -v shop_data:/data \
              -v {}/config:/config busybox sh -c",
             self.project().display()
         );
@@ -103,7 +103,7 @@ fn one_command_continues_on_dockers_data_and_there_is_a_way_back() {
     board.in_docker("-d", "sleep 1d");
     board
         .skep("compose up -d")
-        .fails_with("docker compose down");
+        .fails_with("docker compose stop");
     board.dockerd.docker(&["rm", "-f", "shop-web-1"]).ok();
 
     let deployed = board.skep("compose up -d");
@@ -149,6 +149,33 @@ fn one_command_continues_on_dockers_data_and_there_is_a_way_back() {
         board.skep("compose exec -T web ls /data").ok(),
         "",
         "{emptied}"
+    );
+}
+
+#[test]
+fn an_anonymous_volume_is_copied_or_else_holds_the_deploy_up() {
+    let board = Board::new(true);
+    let project = PROJECT.replace("'./config:/config'", "'./config:/config', /db");
+    fs::write(board.project().join("compose.yaml"), project).unwrap();
+    board.in_docker("-v /db", "echo first >/db/rows");
+    board.dockerd.docker(&["rm", "shop-web-1"]).ok();
+    let refused = board.skep("compose up -d");
+    refused.fails_with("service web would start with an empty /db");
+    assert!(refused.err.contains("/_data (6B)"), "{refused}");
+    assert_eq!(board.skep("volume ls -q").ok(), "");
+
+    board.in_docker("-v /db", "echo second >/db/rows");
+    board.skep("compose up -d").ok();
+    assert_eq!(
+        board.skep("compose exec -T web cat /db/rows").ok(),
+        "second"
+    );
+    board.dockerd.docker(&["rm", "shop-web-1"]).ok();
+    board.skep("compose down").ok();
+    board.skep("compose up -d").ok();
+    assert_eq!(
+        board.skep("compose exec -T web cat /db/rows").ok(),
+        "second"
     );
 }
 
@@ -344,8 +371,7 @@ fn a_dry_run_beside_dockers_containers_lists_what_the_deploy_then_does() {
         "Would copy volume shop_data",
         "Would copy image busybox",
         "Creating shop-web-1",
-        "port 8080/tcp: run `docker compose down`",
-        "anonymous volume at /scratch",
+        "port 8080/tcp: run `docker compose stop`",
     ];
     let dry_run = |last: &str| {
         let planned = board.skep("compose up -d --dry-run");

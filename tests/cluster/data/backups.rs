@@ -398,11 +398,7 @@ fn no_backup_destroys_the_only_copy_of_a_removed_boards_data() {
                 "../site.backup.earlier-1"
             };
             shop.skep("compose up -d --wait-timeout 5");
-            let warning = match place {
-                Place::BoundPath => "was on a node that has been removed",
-                _ => "started on an empty copy",
-            };
-            shop.wait_for_text("service ps --no-trunc shop_till", warning);
+            shop.wait_for_text("service ps --no-trunc shop_till", "has been removed");
             shop.skep(&format!("backup restore --force {KEY} {kept}"))
                 .ok();
             shop.assert_every_sale();

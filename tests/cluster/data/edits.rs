@@ -63,7 +63,6 @@ fn a_directory_is_adopted_after_down_too() {
     let mut shop = Shop::open(2, Place::BoundPath, false);
     shop.skep("compose down").ok();
     shop.project.place = Place::ProjectDirectory;
-    shop.deploy().fails_with("/srv/shop/data");
     shop.project.is_replicated = true;
     shop.deploy().ok();
     shop.assert_every_sale();

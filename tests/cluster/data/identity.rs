@@ -41,7 +41,7 @@ fn no_prune_takes_a_projects_directory_and_no_copy_gets_its_identity() {
 }
 
 #[test]
-fn a_directory_that_is_gone_or_older_is_named_until_the_owner_chooses() {
+fn a_service_waits_for_a_directory_that_is_gone_or_older_until_the_owner_chooses() {
     let mut shop = Shop::open(1, Place::BoundPath, false);
     let project = shop.on_card(0, "srv/shop");
     shop.wait_for_text("status", "no backup has /srv/shop/data on board1");
@@ -53,28 +53,55 @@ fn a_directory_that_is_gone_or_older_is_named_until_the_owner_chooses() {
     shop.skep("compose down").ok();
     shell_in(&project, "mv data moved");
     shop.skep("compose up -d --wait-timeout 2");
-    shop.wait_for_text(
-        "service ps --no-trunc shop_till",
-        "`mkdir -p /srv/shop/data`",
-    );
+    shop.wait_for_text("service ps --no-trunc shop_till", "is gone from board1");
     assert_eq!(shop.try_sales(), None);
 
     shell_in(&project, "cp -a clone next; mv next data");
     let shown = shop.wait_for_text("status", "is older than its last backup");
+    shop.skep("compose up -d --force-recreate --wait --wait-timeout 10")
+        .fails_with("");
+    assert_eq!(shop.try_sales(), None);
     shop.skep(BACKUP).ok();
     assert!(shop.laptop.path("site.backup.earlier-1").exists());
-    shop.run(&printed_command(&shown, "service update")).ok();
+    shop.run(&printed_command(&shown, "accept-data")).ok();
+    assert_eq!(shop.sales(), shop.ledger[..3]);
     assert!(!text(&shop.skep("status")).contains("is older"));
 
-    // Neither a restore of other files nor an empty start is a surprise.
+    // A restore of other files is no surprise, but an empty directory is.
     shop.skep(&format!("{RESTORE}.earlier-1 --force")).ok();
     shop.assert_every_sale();
     assert!(!text(&shop.skep("alert ls")).contains("DataReplaced"));
     shop.skep("compose down").ok();
     shell_in(&project, "rm -r data; mkdir data");
-    shop.deploy().ok();
+    shop.skep("compose up -d --wait-timeout 2");
+    shop.wait_for_text("status", "has other data than shop_till had there");
+    assert_eq!(shop.try_sales(), None);
+    shop.skep("compose accept-data").ok();
+    assert!(shop.sales().is_empty());
     let shown = shop.wait_for_text("status", "no backup has /srv/shop/data");
     assert!(!shown.contains("has other data"), "{shown}");
+}
+
+#[test]
+fn a_board_that_boots_on_an_older_copy_starts_nothing_on_it() {
+    let mut shop = Shop::open(1, Place::BoundPath, false);
+    let project = shop.on_card(0, "srv/shop");
+    shell_in(&project, "cp -a data clone");
+    shop.sell(1);
+    shop.skep(BACKUP).ok();
+    shop.skep("compose stop").ok();
+    shell_in(&project, "mv data right; mv clone data");
+    shop.skep("compose start --wait-timeout 5").fails_with("");
+    shop.boards[0].power_off();
+    shop.boards[0].power_on();
+    shop.wait_for_text(
+        "service ps --no-trunc shop_till",
+        "is older than its last backup",
+    );
+    assert_eq!(shop.try_sales(), None);
+
+    shell_in(&project, "rm -r data; mv right data");
+    shop.assert_every_sale();
 }
 
 #[test]
@@ -106,7 +133,7 @@ fn open_on_a_second_disk() -> Shop {
     on_first_board(
         &shop,
         "truncate -s 16M /srv/ssd; mkfs.ext4 -q -E lazy_itable_init=0,lazy_journal_init=0 /srv/ssd
-         mount -o loop /srv/ssd /srv/shop; mkdir /srv/shop/data",
+         mount -o loop /srv/ssd /srv/shop; mkdir /srv/shop/data; touch /srv/shop/data/sales",
     );
     shop.skep("service update --force shop_till").ok();
     shop

@@ -4,12 +4,16 @@ mod backups;
 mod contents;
 mod disks;
 mod edits;
+mod homes;
 mod identity;
 mod life;
 mod nightly;
 mod points;
 mod restores;
+mod rollbacks;
 mod schedule;
+mod swarm_services;
+mod takeover;
 mod timeline;
 
 use skep_tests::shop::{Migration, PATIENCE, Place, Shop, printed_command, text};

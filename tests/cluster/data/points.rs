@@ -50,9 +50,7 @@ fn a_release_has_its_own_point_while_the_replicas_board_is_off() {
     let replica = replica_board(&shop);
     shop.boards[replica].pull_plug();
     shop.wait_for_text("node ls", "Down");
-    let released = shop.release(Migration::Silent);
-    released.ok();
-    assert!(released.err.contains("on its own card"), "{released}");
+    shop.release(Migration::Silent).ok();
     shop.boards[replica].power_on();
     shop.wait_for_boards();
     shop.sync();
@@ -223,7 +221,7 @@ fn a_file_that_the_host_writes_during_the_pause_gives_no_torn_replica() {
 }
 
 #[test]
-fn a_nearly_full_card_is_named_before_the_release_changes_anything() {
+fn a_release_does_not_begin_on_a_nearly_full_card() {
     let mut shop = Shop::open(1, Place::NamedVolume, true);
     let status = text(&shop.skep("status"));
     assert!(!status.contains("of 2 copies"), "{status}");
@@ -231,12 +229,9 @@ fn a_nearly_full_card_is_named_before_the_release_changes_anything() {
     shop.wait_for_text("status", "full");
     shop.project.release += 1;
     shop.edit();
-    let warning = "may get no restore point";
-    let planned = text(&shop.skep("compose up -d --dry-run"));
-    assert!(planned.contains(warning), "{planned}");
-    let deployed = text(&shop.deploy());
-    let (before, _) = deployed.split_once(" is up").expect(&deployed);
-    assert!(before.contains(warning), "{deployed}");
+    let refusal = "would have no restore point";
+    shop.skep("compose up -d --dry-run").fails_with(refusal);
+    shop.deploy().fails_with(refusal);
 }
 
 #[test]

@@ -103,7 +103,9 @@ fn the_conditions_of_services_and_data_are_cured_from_the_laptop() {
             ))
             .ok();
     };
-    create("-q --name moved --mount src=data,dst=/data --constraint node.hostname==n1");
+    create(
+        "-q --name moved -l skep.sticky=false --mount src=data,dst=/data --constraint node.hostname==n1",
+    );
     owner.run("exec moved touch /data/order").ok();
     let elsewhere = "--constraint-rm node.hostname==n1 --constraint-add node.hostname==n0";
     owner

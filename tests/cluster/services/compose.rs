@@ -117,7 +117,7 @@ fn a_stack_gets_its_directories_on_the_node_that_has_its_file() {
     project.cluster[0]
         .skep(&["node", "update", "--availability", "drain", "n1"])
         .ok();
-    project.wait_for_reason("app", "/srv/shop/data is on n1");
+    project.wait_for_reason("app", "its volumes are on n1");
     assert_eq!(fs::read_dir(project.srv(0, "")).unwrap().count(), 0);
 }
 

@@ -20,7 +20,7 @@ fn containers(node: &Node, service: &str) -> String {
 }
 
 #[test]
-fn a_database_stays_with_its_volume_or_says_that_it_has_not() {
+fn a_database_stays_with_its_volume_until_its_owner_gives_that_up() {
     let mut cluster = Cluster::start(1, 1);
     cluster.load("busybox");
     let manager = &cluster[0];
@@ -58,7 +58,6 @@ fn a_database_stays_with_its_volume_or_says_that_it_has_not() {
         in_task(service, "ls /data/order");
     }
 
-    skep(manager, "swarm update --sticky").ok();
     let drain = skep(manager, &format!("node update --availability drain {name}"));
     assert!(
         drain.err.contains("data (used by backup and db)"),
@@ -72,14 +71,14 @@ fn a_database_stays_with_its_volume_or_says_that_it_has_not() {
     wait_for_output(manager, "doctor", "is down, and holds data");
     let removal = skep(manager, &format!("node rm {name}"));
     assert!(removal.err.contains("stay behind"), "{removal}");
-    let warning = format!("started on an empty copy of volume data: its data was left on {name}");
-    for line in [
-        ps,
-        "doctor",
-        "events --since 10m --until 0s --filter type=volume",
-    ] {
-        wait_for_output(manager, line, &warning);
+    for line in [ps, "doctor"] {
+        wait_for_output(manager, line, "`skep service accept-data db`");
     }
+    assert!(containers(manager, "db").is_empty());
+    skep(manager, "service accept-data db").ok();
+    until("it runs", || {
+        (!containers(manager, "db").is_empty()).then_some(())
+    });
 }
 
 #[test]
@@ -186,7 +185,7 @@ fn a_node_names_a_lost_volume_and_keeps_its_task_when_its_disk_is_full() {
     cluster.init();
     cluster.join(1, "worker").ok();
     cluster.load("busybox");
-    let flags = "--mount src=data,dst=/data --constraint node.role==worker -l skep.sticky=true";
+    let flags = "--mount src=data,dst=/data --constraint node.role==worker";
     skep(
         &cluster[0],
         &format!("service create --name db {QUICK} {flags} busybox sleep 1d"),
@@ -198,10 +197,10 @@ fn a_node_names_a_lost_volume_and_keeps_its_task_when_its_disk_is_full() {
     let manager = &cluster[0];
     let worker = &cluster[1];
     let ps = "service ps --no-trunc db";
-    wait_for_output(manager, ps, "`skep volume create data`");
+    wait_for_output(manager, ps, "accept-data");
     wait_for_output(worker, "doctor", "the volume's files are gone");
     assert!(containers(worker, "db").is_empty());
-    skep(worker, "volume create data").ok();
+    skep(manager, "service accept-data db").ok();
 
     let before = until("it runs", || {
         Some(containers(worker, "db")).filter(|it| !it.is_empty())

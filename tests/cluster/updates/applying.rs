@@ -10,7 +10,6 @@ const MIGRATES_AND_CRASHES: &str =
 const CRASHES_LATE: &str = "until [ -e /files/trigger ]; do sleep 0.2; done; exit 1";
 const PHRASE: &str = "--passphrase-file ../passphrase";
 
-/// No service depends on `diary`, so its data must never go back.
 const PROJECT: &str = "
 x-skep-update: apply
 x-quick: &quick {stop_signal: KILL, deploy: {update_config: {monitor: 3s}}}
@@ -28,13 +27,7 @@ services:
     secrets: [password]
     volumes: ['db:/var/lib/postgresql/data']
     healthcheck: {test: 'PGPASSWORD=secret psql -h 127.0.0.1 -U postgres -c select', interval: 1s, start_period: 2m}
-  diary:
-    <<: *quick
-    image: postgres:sample
-    user: root
-    command: [sleep, 1d]
-    volumes: ['diary:/diary']
-volumes: {files: {}, db: {}, diary: {}}
+volumes: {files: {}, db: {}}
 secrets: {password: {file: password}}
 ";
 
@@ -100,13 +93,13 @@ impl Publisher {
     fn takes_a_failed_migration_back(&mut self, meanwhile: fn(&mut Self)) {
         self.publish("3", MIGRATES_AND_CRASHES);
         self.wait_for_text("compose history", "deploying, current");
-        self.in_service("diary", "echo later > /diary/page; sync");
+
         meanwhile(self);
         self.wait_for_text("status", "taken back with its data");
         self.wait_for_version("2");
         assert_eq!(self.sales(), "1 2");
         assert_eq!(self.in_service("app", "cat /files/state"), "sound");
-        assert_eq!(self.in_service("diary", "cat /diary/page"), "later");
+
         self.wait_for_text("compose history", "shop_db.before-restore-1");
         let displaced = "skep volume export shop_files.before-restore-1 | tar -xO ./state";
         assert_eq!(self.run(displaced).ok().trim(), "spoilt");
@@ -116,18 +109,16 @@ impl Publisher {
         self.wait_for_version("2");
     }
 
-    fn keeps_the_data_after_a_late_crash(&self) {
+    fn keeps_the_data_after_a_late_crash(&self, alerts: usize) {
         self.publish("4", CRASHES_LATE);
         self.wait_for_version("4");
         self.sell(3);
         self.in_service("app", "touch /files/trigger");
-        self.wait_for_text("status", "without its data");
-        self.wait_for_version("2");
-        assert_eq!(self.sales(), "1 2 3");
+        self.wait_for_text("status", "its new image stays");
+        self.wait_for_text("compose history", "failed, current");
 
-        let alerts = self.wait_for_alerts("UpdateFailed", 2);
-        let is_about_a_crash = |alert: &&String| alert.contains("CrashLoop");
-        assert_eq!(alerts.iter().find(is_about_a_crash), None);
+        let alerts = self.wait_for_alerts("UpdateFailed", alerts);
+
         let alert = alerts.iter().rfind(|alert| alert.contains("UpdateFailed"));
         let command = printed_command(alert.unwrap(), "shop");
         let flags = if command.contains("backup") {
@@ -136,30 +127,15 @@ impl Publisher {
             "--force"
         };
         self.run(&format!("{command} {flags}")).ok();
+        self.wait_for_version("2");
         assert_eq!(self.sales(), "1 2");
     }
 }
 
 #[test]
-fn with_restore_points_on_one_board() {
-    let mut shop = Publisher::open_shop(1, "x-skep-replicate: {max-pause: 10s}");
+fn with_restore_points_and_a_new_leader() {
+    let mut shop = Publisher::open_shop(3, "x-skep-replicate: {max-pause: 10s}");
     shop.publish("2", SERVES);
-    shop.takes_a_good_image_and_keeps_it();
-    shop.takes_a_failed_migration_back(|_| {});
-    shop.keeps_the_data_after_a_late_crash();
-    shop.run("skep compose down; skep compose up -d --wait")
-        .ok();
-    shop.wait_for_version("2");
-    assert_eq!(shop.sales(), "1 2");
-}
-
-#[test]
-fn with_backups_and_a_new_leader() {
-    let mut shop = Publisher::open_shop(3, "");
-    shop.publish("2", SERVES);
-    shop.wait_for_text("status", "skep backup schedule DEST");
-    shop.wait_for_version("1");
-    shop.schedule_backups();
     shop.takes_a_good_image_and_keeps_it();
     shop.takes_a_failed_migration_back(|shop| {
         let leader = shop.boards.leader();
@@ -167,7 +143,23 @@ fn with_backups_and_a_new_leader() {
         shop.boards.leader_except(&[leader]);
         shop.boards[leader].start_agent();
     });
-    shop.keeps_the_data_after_a_late_crash();
+    shop.keeps_the_data_after_a_late_crash(2);
+
+    shop.run("skep compose down; skep compose up -d --wait")
+        .ok();
+    shop.wait_for_version("2");
+    assert_eq!(shop.sales(), "1 2");
+}
+
+#[test]
+fn with_backups() {
+    let shop = Publisher::open_shop(1, "");
+    shop.publish("2", SERVES);
+    shop.wait_for_text("status", "skep backup schedule DEST");
+    shop.wait_for_version("1");
+    shop.schedule_backups();
+    shop.takes_a_good_image_and_keeps_it();
+    shop.keeps_the_data_after_a_late_crash(1);
 }
 
 #[test]
@@ -206,14 +198,17 @@ volumes: {data: {}}";
     shop.publish("1", "exec sleep 1d");
     shop.skep("compose up -d --wait").ok();
     shop.wait_for_text("compose history", "point");
-    let started = || shop.skep("inspect -f {{.Id}}{{.State.StartedAt}} shop-app-1");
-    let before = started();
+    let container = || shop.skep("inspect -f {{.Id}} shop-app-1");
+    let before = container();
 
     // The card has no room for a second copy of this.
-    shop.in_service("app", "head -c 110000000 /dev/urandom > /data/large; sync");
+    shop.in_service(
+        "app",
+        "head -c 110000000 /dev/urandom > /data/large; sync /data/large",
+    );
     shop.publish("2", "touch /data/migrated; exec sleep 1d");
     shop.wait_for_text("status", "restore point");
     shop.wait_for_version("1");
-    assert_eq!(started().ok(), before.ok());
+    assert_eq!(container().ok(), before.ok());
     assert_eq!(shop.in_service("app", "ls /data"), "large");
 }

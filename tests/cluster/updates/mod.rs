@@ -2,6 +2,7 @@
 
 mod applying;
 mod checking;
+mod isolation;
 
 use crate::health::alerts::Receiver;
 use skep_tests::shop::{PATIENCE, text};

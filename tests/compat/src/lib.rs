@@ -60,11 +60,28 @@ pub fn should_record(file: &str) -> bool {
 /// its fields.
 #[track_caller]
 pub fn json<T: Serialize + DeserializeOwned>(name: &str) {
+    json_without::<T>(name, &[]);
+}
+
+/// Like [`json`], but fields with the `retired` names may be gone. The caller says why nothing is lost.
+#[track_caller]
+pub fn json_without<T: Serialize + DeserializeOwned>(name: &str, retired: &[&str]) {
     let file = format!("format1/{name}.jsonl");
     for line in lines(&file, || sample::all::<T>().iter().map(to_json).collect()) {
+        let mut stored = parse(&line);
+        remove_fields(&mut stored, retired);
         match serde_json::from_str::<T>(&line) {
-            Ok(value) => assert_keeps(&file, &parse(&line), &to_value(&value)),
+            Ok(value) => assert_keeps(&file, &stored, &to_value(&value)),
             Err(error) => panic!("{file}: cannot parse {line}: {error}"),
+        }
+    }
+}
+
+fn remove_fields(value: &mut Value, names: &[&str]) {
+    if let Value::Object(fields) = value {
+        fields.retain(|name, _| !names.contains(&name.as_str()));
+        for field in fields.values_mut() {
+            remove_fields(field, names);
         }
     }
 }

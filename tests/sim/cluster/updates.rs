@@ -1,7 +1,7 @@
 //! Publishes good and bad images to a project that updates itself, while its leaders fail.
 //!
 //! - No update begins without a backup by the same leader, and no digest is deployed twice.
-//! - The data goes back only if the update has never been deployed, and then before the image does.
+//! - The data never goes back by itself, because nothing isolates it.
 //! - The project ends on the last good image.
 
 use super::operators::Subject;
@@ -11,9 +11,9 @@ use super::{Cluster, Rng};
 use crate::replay;
 use skep_control::engine::Request;
 use skep_control::updates::{Pace, StepKind};
-use skep_model::data_restore::*;
+
 use skep_model::nightly::{Night, NightlyBackup, NightlyRequest, Schedule};
-use skep_model::stack::{RevisionStatus, StackDeploy, StackRequest};
+use skep_model::stack::{StackDeploy, StackRequest};
 use skep_model::updates::*;
 use skep_model::*;
 use std::collections::BTreeSet;
@@ -34,6 +34,11 @@ fn project(digest: &str) -> StackDeploy {
         ..ServiceSpec::default()
     };
     spec.task_template.container_spec.image = format!("app@{digest}");
+    spec.update_config = Some(UpdateConfig {
+        parallelism: 1,
+        failure_action: "rollback".into(),
+        ..UpdateConfig::default()
+    });
     spec.task_template.container_spec.mounts = vec![Mount {
         kind: "volume".into(),
         source: "shop_data".into(),
@@ -57,10 +62,7 @@ struct Updater {
     published: String,
     /// The digest in the backup, if the present leader has made one since the last update.
     new_backup: Option<String>,
-    backup: String,
     deployed: BTreeSet<String>,
-    /// The digests whose update has had the status `deployed`.
-    served: BTreeSet<String>,
 }
 
 impl Updater {
@@ -88,15 +90,7 @@ impl Updater {
 
     fn tick(&mut self) {
         self.owner.cluster.run(STEP_MS);
-        let running = self.running();
-        if self.owner.history().current().unwrap().status == RevisionStatus::Deployed {
-            self.served.insert(running.clone());
-        }
-        let record: ProjectUpdates = self.owner.state().record(PROJECT).unwrap_or_default();
-        if let Some(update) = record.latest.filter(Update::is_under_way) {
-            assert_eq!(running, update.images["app"].digest, "{update:?}");
-        }
-        self.advance_restore();
+
         let leader = self.owner.leader();
         let cluster = &self.owner.cluster;
         let view = cluster.view_of(leader).unwrap();
@@ -119,7 +113,7 @@ impl Updater {
     }
 
     fn deploy(&mut self, request: UpdateRequest) -> UpdateAnswer {
-        self.backup = self.new_backup.take().expect("a new backup");
+        self.new_backup.take().expect("a new backup");
         if !self.request(request) {
             return UpdateAnswer::failed("the leader has not taken it".into());
         }
@@ -135,51 +129,16 @@ impl Updater {
                 latest: self.published.clone(),
                 is_newer: self.published != running,
                 changed_volumes: Some(BTreeSet::new()),
+                drawback: None,
                 running,
             }),
             UpdateWork::BackUp => {
                 self.new_backup = Some(self.running());
                 UpdateAnswer::BackedUp(NewBackup::default())
             }
-            UpdateWork::RestoreBackup { .. } => {
-                let running = self.running();
-                assert!(!self.served.contains(&running), "users may have written");
-                let mut handover = Handover {
-                    id: self.owner.cluster.now,
-                    keeps_data: true,
-                    ..Handover::default()
-                };
-                let stacks = &mut handover.plan.stacks;
-                stacks.insert(PROJECT.into(), serde_json::Value::Null);
-                let begin = RestoreOrder::Begin(Box::new(handover));
-                self.submit(Request::DataRestore(Box::new(begin)));
-                UpdateAnswer::Done
-            }
-            UpdateWork::Fetch { .. } | UpdateWork::ReturnToPoint { .. } => UpdateAnswer::Done,
+            UpdateWork::Fetch { .. } => UpdateAnswer::Done,
+            UpdateWork::ReturnToPoint { .. } => panic!("users may have written"),
         }
-    }
-
-    fn advance_restore(&mut self) {
-        let state = self.owner.state();
-        let version = state.record_version::<DataRestore>("");
-        let restore: Option<DataRestore> = state.record("");
-        let answer = match restore.as_ref().and_then(DataRestore::step) {
-            None => return,
-            Some(RestoreStep::Deploy(_)) => {
-                let deploy = StackRequest::Deploy(Box::new(project(&self.backup)));
-                if !self.submit(Request::Stack(Box::new(deploy))) {
-                    return;
-                }
-                StepAnswer::Deployed(Box::default())
-            }
-            Some(_) => StepAnswer::Done,
-        };
-        let advance = RestoreOrder::Advance {
-            version,
-            answer,
-            waited_ms: 0,
-        };
-        self.submit(Request::DataRestore(Box::new(advance)));
     }
 
     fn schedule_backups(&mut self) {
@@ -213,9 +172,8 @@ fn an_update_ends_on_a_good_image_whichever_leader_fails() {
             leadership: (0, 0),
             published: good.clone(),
             new_backup: None,
-            backup: String::new(),
+
             deployed: BTreeSet::new(),
-            served: BTreeSet::new(),
         };
         assert!(updater.owner.deploy(&project(&good)));
         updater.schedule_backups();

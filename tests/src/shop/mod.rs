@@ -289,6 +289,30 @@ impl Shop {
         output
     }
 
+    /// Makes the image `till:NUMBER`, which runs `script` before its command.
+    pub fn make_image(&self, number: usize, script: &str) {
+        let entrypoint = serde_json::json!(["sh", "-c", format!("{script}; exec \"$@\""), "sh"]);
+        let change = format!("ENTRYPOINT {entrypoint}");
+        let tag = format!("till:{number}");
+        let board = self.boards.iter().find(|board| board.has_agent()).unwrap();
+        board
+            .skep(&["create", "--name", "mould", "busybox", "true"])
+            .ok();
+        board.skep(&["commit", "-c", &change, "mould", &tag]).ok();
+        board.skep(&["rm", "mould"]).ok();
+    }
+
+    /// Deploys such an image, with more `keys` for the till.
+    #[track_caller]
+    pub fn release_image(&self, number: usize, script: &str, keys: &str) -> CmdOutput {
+        self.make_image(number, script);
+        let service = &self.project.service;
+        self.override_with(&format!(
+            "services:\n  {service}:\n    image: till:{number}\n    {keys}\n"
+        ));
+        self.deploy()
+    }
+
     /// Returns the board and the ID of each container that runs for the project.
     fn tills(&self) -> Vec<(usize, String)> {
         let filter = "label=com.docker.stack.namespace=shop";

@@ -49,7 +49,7 @@ impl NodeVolumes {
         Self::warn(
             listed,
             node,
-            "A sticky service waits until the node is active again, and any other starts elsewhere without that data",
+            "Their services wait until the node is active again, unless they have skep.sticky=false",
         );
         Self::warn_of_primaries(
             listed,
@@ -68,7 +68,7 @@ impl NodeVolumes {
         Self::warn(
             listed,
             node,
-            "Services now start elsewhere without that data: `skep backup restore --force FILE PROJECT` brings it back, or scale them to 0 while you restore it with `volume import`",
+            "Their services wait for that data, unless they have skep.sticky=false: `skep backup restore --force FILE PROJECT` brings it back",
         );
         Self::warn_of_primaries(
             listed,

@@ -33,14 +33,6 @@ pub fn notify(notice: Notice) {
     }
 }
 
-/// Passes a warning on at once, and also where held warnings end.
-pub fn notify_in_advance(notice: Notice) {
-    if lock(&HELD).is_some() && notice.is_warning() {
-        deliver(&notice);
-    }
-    notify(notice);
-}
-
 pub fn warn(text: impl Into<String>) {
     notify(Notice::warning(text));
 }

@@ -12,6 +12,7 @@
 //! | [`update`] | takes one step of an automatic update, for the leader |
 //! | [`transfer`] | exports and imports one volume |
 //! | [`copies`], [`points`] | act on the copies and the restore points of replicated volumes |
+//! | [`takeover`] | lets the survivor of two managers lead alone, with its replicas |
 
 pub mod backup;
 pub mod contents;
@@ -26,5 +27,6 @@ pub mod projects;
 pub mod restore;
 pub mod rollback;
 pub mod source;
+pub mod takeover;
 pub mod transfer;
 pub mod update;

@@ -1,9 +1,7 @@
 //! Takes one step of an automatic update, in the process that the leader starts for it.
 
-use crate::nightly::{schedule, stored::Destination};
-use crate::source::Source;
-use crate::{leader_job, points, restore};
-use skep_bundle::passphrase::Passphrase;
+use crate::nightly::schedule;
+use crate::{leader_job, points};
 use skep_bundle::specs::Prefetch;
 use skep_client::Client;
 use skep_client::host::Host;
@@ -12,7 +10,7 @@ use skep_console::progress;
 use skep_deploy::sources::node_registries;
 use skep_deploy::stale::{Depth, TagCheck};
 use skep_images::{Kind, Reference};
-use skep_model::nightly::Schedule;
+
 use skep_model::updates::{ImageSource, NewBackup, Sighting, UpdateAnswer, UpdateWork};
 use skep_registry::{Login, RegistryFailure};
 use skep_types::replication::Restore;
@@ -49,11 +47,7 @@ fn work(client: &Client, project: &str, work: UpdateWork) -> CliResult<UpdateAns
             boards,
         } => fetch(client, &source, &digest, &boards)?,
         UpdateWork::BackUp => return back_up(client).map(UpdateAnswer::BackedUp),
-        UpdateWork::ReturnToPoint {
-            revision,
-            point,
-            volumes,
-        } => {
+        UpdateWork::ReturnToPoint { revision, point } => {
             if point.is_empty() {
                 return Err(Exit::failure("the update's restore point is not recorded"));
             }
@@ -61,17 +55,12 @@ fn work(client: &Client, project: &str, work: UpdateWork) -> CliResult<UpdateAns
                 stack: project.to_owned(),
                 revision: Some(revision),
                 point,
-                only_volumes: Some(volumes),
+
                 keeps_files: true,
                 ..Restore::default()
             };
             points::follow(client, &points::send(client, &request)?)?;
         }
-        UpdateWork::RestoreBackup {
-            schedule,
-            name,
-            services,
-        } => restore_backup(client, project, &schedule, name, services)?,
     }
     Ok(UpdateAnswer::Done)
 }
@@ -111,6 +100,7 @@ fn check(
             latest: latest.to_string(),
             is_newer: difference.is_other_image,
             changed_volumes: difference.volumes,
+            drawback: difference.drawback,
         })
     };
     Ok(match sight() {
@@ -152,20 +142,4 @@ fn back_up(client: &Client) -> CliResult<NewBackup> {
             failure.unwrap_or_default()
         ))),
     }
-}
-
-fn restore_backup(
-    client: &Client,
-    project: &str,
-    schedule: &Schedule,
-    name: String,
-    services: BTreeSet<String>,
-) -> CliResult {
-    if schedule.destination.is_empty() {
-        return Err(Exit::failure("the fleet no longer has a nightly backup"));
-    }
-    let destination = Destination::scheduled(client, schedule, name)?;
-    let passphrase = Passphrase::new(schedule.passphrase.as_bytes());
-    let (source, backup) = Source::at(destination, passphrase, false, true)?;
-    restore::with_data_of(client, &source, backup, project, services)
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: no service returns to such a volume in silence, if its directory has changed since.
 
-use crate::look::go_on_without;
+use crate::look::{go_on_without, if_supported};
 use crate::project_files::node_sees;
 use crate::swarm::{self, all_volumes};
 use skep_client::Client;
@@ -38,9 +38,10 @@ pub(crate) fn adopt_in_place(client: &Client, project: &mut Project, stack: &str
         .flat_map(written_directories)
         .any(|(_, files)| files.image.is_some());
     // Its files have been packed so far, and their changes should go on arriving.
-    if has_packed && !has_adopted {
-        return Ok(());
-    }
+    let keeps_packing = has_packed && !has_adopted;
+    let left_paths = if_supported(client.data_places())?
+        .unwrap_or_default()
+        .left_paths;
     let volumes = all_volumes(client)?;
     let is_idle = deployed.iter().all(|service| service.spec.is_stopped());
     let info = client.info()?;
@@ -58,7 +59,9 @@ pub(crate) fn adopt_in_place(client: &Client, project: &mut Project, stack: &str
             let mut names = paths.iter().map(|name| format!("{stack}_{name}"));
             let volume = names.find_map(|name| volumes.iter().find(|volume| volume.name == name));
             // A directory that was copied stays out of date, also once the file has lost that line.
-            if !is_replicated && !volume.is_some_and(|volume| volume.is_replicated) {
+            let is_copied = is_replicated || volume.is_some_and(|volume| volume.is_replicated);
+            let is_left = volume.is_some() && left_paths.contains(&mount.source);
+            if !is_left && (keeps_packing || !is_copied) {
                 continue;
             }
             let labels = &mut service.deploy.labels.0;
@@ -72,8 +75,8 @@ pub(crate) fn adopt_in_place(client: &Client, project: &mut Project, stack: &str
                     "The board copies {} into a replicated volume once, and then no longer uses it. Mount it :ro if your changes there should arrive.",
                     mount.source
                 )),
-                // Something else, such as Docker, may have used the directory meanwhile.
-                Some(volume) if is_idle && has_content(&source) => {
+                // The owner may have edited a file, or Docker may have used the directory meanwhile.
+                Some(volume) if (is_idle || is_left) && has_content(&source) => {
                     check_unchanged(client, &source, &volume.name)?;
                 }
                 Some(_) => {}
@@ -108,7 +111,8 @@ fn check_unchanged(client: &Client, directory: &Path, volume: &str) -> CliResult
         return Err(format!(
             "{shown} has changed since skep copied it into volume {volume}, so nothing was deployed. \
              To continue on the directory's files, run `skep compose down && skep volume rm {volume}`. \
-             To continue on the volume's, rename the directory. Then deploy again"
+             To continue on the volume's, send your edits with `skep compose cp`, and rename the directory. \
+             Then deploy again"
         )
         .into());
     }

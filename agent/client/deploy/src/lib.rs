@@ -12,6 +12,7 @@
 pub mod adoption;
 pub mod bundle;
 pub mod compose;
+mod homes;
 mod look;
 pub mod names;
 pub mod origin;

@@ -1,6 +1,7 @@
 //! Decides whether a deploy sends the project's files to the swarm, and sends them.
 
 use crate::adoption::adopt_in_place;
+use crate::homes;
 use crate::look::if_supported;
 use crate::swarm::all_volumes;
 use skep_client::{Client, host::Host};
@@ -11,7 +12,7 @@ use skep_console::sys;
 use skep_images::bundle::ProjectImages;
 use skep_model::is_ordinary_path;
 use skep_project::Project;
-use skep_project::files::{bound_directory, carry, has_content, replicates, volume_name};
+use skep_project::files::{bound_directory, carry_except, has_content, replicates, volume_name};
 use skep_types::bundle::DirectoryIdentity;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -31,7 +32,8 @@ pub(crate) fn prepare_deploy(
     };
     if travels {
         adopt_in_place(client, project, stack)?;
-        return Ok(Some(carry(project, &[])?));
+        let homes = homes::keep(client, project, stack)?;
+        return Ok(Some(carry_except(project, &homes)?));
     }
     let mounts = project
         .loaded

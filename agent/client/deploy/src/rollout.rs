@@ -111,12 +111,7 @@ impl<'a> Screen<'a> {
             self.say(line)?;
         }
         for warning in &report.warnings {
-            // The owner must learn that a release cannot be undone before its tasks touch the data.
-            if report.revision.is_some() && report.urgent_warnings.contains(warning) {
-                notices::notify_in_advance(warning.clone());
-            } else {
-                notices::notify(warning.clone());
-            }
+            notices::notify(warning.clone());
         }
         Ok(())
     }

@@ -2,9 +2,10 @@
 
 use crate::project::node_platforms;
 use crate::sources::node::NodeSource;
+use jiff::Timestamp;
 use skep_client::Client;
 use skep_images::bundle::{ImageVariant, variants, variants_for};
-use skep_images::{Digest, Error, Kind, Reference};
+use skep_images::{Digest, Error, Kind, Platform, Reference};
 use skep_registry::{Login, Registries, RegistryFailure, Remote};
 use std::collections::BTreeSet;
 
@@ -23,6 +24,8 @@ pub struct Difference {
     pub is_other_image: bool,
     /// The paths that only one of the two declares as a volume, if their configs were read.
     pub volumes: Option<BTreeSet<String>>,
+    /// Why that image is no update of the running one.
+    pub drawback: Option<String>,
 }
 
 pub struct TagCheck<'a> {
@@ -44,6 +47,7 @@ impl TagCheck<'_> {
         let by_digests = Difference {
             is_other_image: latest != self.running,
             volumes: None,
+            drawback: None,
         };
         // An image that came through `docker save` has another digest than in its registry.
         if latest == self.running || depth == Depth::Digest && self.is_in_registry(self.running)? {
@@ -60,7 +64,10 @@ impl TagCheck<'_> {
             Err(error) if error.kind == Kind::Invalid => Vec::new(),
             variants => variants?,
         };
-        if running.is_empty() && self.is_in_registry(self.running)? {
+        // This node may lack the variants that other boards run.
+        if (running.is_empty() || running.len() < platforms.len())
+            && self.is_in_registry(self.running)?
+        {
             running = variants_for(&registry, &running_name, &platforms)?;
         }
         if running.is_empty() {
@@ -76,6 +83,7 @@ impl TagCheck<'_> {
         Ok(Difference {
             is_other_image: offered.is_empty() || !offered.iter().all(is_running),
             volumes: Some(volumes.unwrap_or_default()),
+            drawback: drawback(&running, &offered, &platforms),
         })
     }
 
@@ -93,5 +101,70 @@ impl TagCheck<'_> {
             digest: Some(digest),
             ..self.name.clone()
         }
+    }
+}
+
+/// Returns why the `offered` variants must not replace the `running` ones by themselves.
+fn drawback(
+    running: &[ImageVariant],
+    offered: &[ImageVariant],
+    boards: &[Platform],
+) -> Option<String> {
+    let built = |variant: &ImageVariant| variant.created.as_ref()?.parse::<Timestamp>().ok();
+    boards.iter().find_map(|board| {
+        let old = best_for(board, running)?;
+        // Images are published one platform at a time, and a database may refuse the files that it has
+        // written with another word size.
+        let Some(new) = best_for(board, offered)
+            .filter(|new| board.rank(&new.platform) == board.rank(&old.platform))
+        else {
+            return Some(format!(
+                "the tag no longer has the platform {}, which runs",
+                old.platform
+            ));
+        };
+        // A mirror may serve an earlier image, which would meet the data of the later one.
+        built(new)
+            .zip(built(old))
+            .filter(|(new, old)| new < old)
+            .map(|(new, _)| {
+                format!("the tag has an older image than the one that runs, built at {new}")
+            })
+    })
+}
+
+fn best_for<'a>(board: &Platform, variants: &'a [ImageVariant]) -> Option<&'a ImageVariant> {
+    let ranked = variants
+        .iter()
+        .filter_map(|variant| Some((board.rank(&variant.platform)?, variant)));
+    let (_, best) = ranked.min_by_key(|(rank, _)| *rank)?;
+    Some(best)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn variant(platform: &str, created: &str) -> ImageVariant {
+        ImageVariant {
+            platform: platform.parse().unwrap(),
+            id: Digest::of(created.as_bytes()),
+            diff_ids: Vec::new(),
+            created: Some(created.to_owned()),
+            volumes: BTreeSet::new(),
+        }
+    }
+
+    #[test]
+    fn an_update_keeps_the_platform_and_never_takes_an_older_image() {
+        let boards = ["linux/arm64".parse().unwrap()];
+        let running = [variant("linux/arm64", "2026-05-01T12:00:00Z")];
+        let judge = |platform, created| drawback(&running, &[variant(platform, created)], &boards);
+        assert_eq!(judge("linux/arm64/v8", "2026-06-01T00:00:00Z"), None);
+        assert_eq!(judge("linux/arm64", "2026-05-01T12:00:00Z"), None);
+        let narrower = judge("linux/arm/v7", "2026-06-01T00:00:00Z").unwrap();
+        assert!(narrower.contains("platform linux/arm64"), "{narrower}");
+        let older = judge("linux/arm64", "2026-05-01T13:00:00+02:00").unwrap();
+        assert!(older.contains("an older image"), "{older}");
     }
 }

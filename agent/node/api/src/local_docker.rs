@@ -24,7 +24,9 @@ async fn survey<B: LocalDocker>(mut call: Call<B>) -> Result<Reply> {
 async fn copy_volume<B: LocalDocker>(call: Call<B>) -> Result<Reply> {
     let socket = call.query.text("socket");
     let name = call.query.text("name");
-    call.node.copy_docker_volume(socket, name).await?;
+    call.node
+        .copy_docker_volume(socket, call.query.text("source"), name)
+        .await?;
     Ok(response::empty(StatusCode::CREATED))
 }
 

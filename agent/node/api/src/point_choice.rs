@@ -159,11 +159,7 @@ async fn for_revision<B: Peers + Replicas>(
         let dropped = view.dropped_volumes(&volumes, step.to);
         Ok::<_, Error>((volumes, dropped, step, is_by_hand))
     });
-    let (mut volumes, mut dropped, step, is_by_hand) = chosen.await?;
-    if let Some(only) = &request.only_volumes {
-        volumes = &volumes & only;
-        dropped = &dropped & only;
-    }
+    let (volumes, dropped, step, is_by_hand) = chosen.await?;
     let target = step.to;
     if request.point.is_empty() {
         check_no_restore_between(project, &step)?;

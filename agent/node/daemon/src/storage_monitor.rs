@@ -13,7 +13,8 @@ pub(super) fn spawn(engine: &EngineHandle, executor: &Executor) {
     if !executor.primaries().lacks_disk() {
         threads::spawn(report_volumes(engine.clone(), executor.clone())).detach();
     }
-    threads::spawn(report_data(engine.clone(), executor.clone())).detach();
+    let reporting = executor.clone();
+    threads::spawn(async move { reporting.report_data().await }).detach();
     let looking = executor.clone();
     threads::unblock(move || looking.note_running_data()).detach();
     threads::spawn(super::host_paths::answer_queries(
@@ -44,12 +45,5 @@ async fn report_volumes(engine: EngineHandle, executor: Executor) {
         let volumes = executor.volumes().inventory().await;
         engine.send(Message::Input(Input::Volumes(volumes))).await;
         executor.volumes().changed().await;
-    }
-}
-
-async fn report_data(engine: EngineHandle, executor: Executor) {
-    loop {
-        let report = executor.next_data_report().await;
-        engine.send(Message::Input(Input::Data(report))).await;
     }
 }

@@ -6,7 +6,7 @@
 use rustix::fs::XattrFlags;
 use rustix::rand::{GetRandomFlags, getrandom};
 use skep_base::mutex::lock;
-use skep_model::data_report::DataReport;
+use skep_model::data_report::{DataReport, ImageChange};
 use skep_model::identity::{DataCopy, DataIdentity, XATTR};
 use smol::channel::{Receiver, Sender, bounded};
 use std::fs::File;
@@ -71,16 +71,28 @@ impl Identities {
         let _ = sender.try_send(());
     }
 
-    /// Waits for a change, and returns the report. Only one task may call it.
-    pub(crate) async fn next_report(&self) -> DataReport {
+    /// Waits until the report may have changed. Only one task may call it.
+    pub(crate) async fn changed(&self) {
         let (_, receiver) = &self.changes;
         let _ = receiver.recv().await;
+    }
+
+    pub(crate) fn report(&self) -> DataReport {
         lock(&self.report).clone()
+    }
+
+    /// Notes the change of a service's image since which its data is as it was, or that there is none.
+    pub(crate) fn note_unchanged(&self, service: &str, change: Option<ImageChange>) {
+        self.change(|report| match change {
+            Some(change) => drop(report.unchanged.insert(service.to_owned(), change)),
+            None => drop(report.unchanged.remove(service)),
+        });
     }
 
     /// Notes a directory or a file that a task mounts writable. A directory gets its origin then.
     pub(crate) fn note_mounted(&self, title: &str, path: &Path) {
         let found = read(path);
+        let is_placed = found.is_none() && is_own_or_filled(title, path);
         match &found {
             // An application that starts in an emptied directory fills it before the next backup looks.
             Some(identity) if crate::disks::is_empty(path) => {
@@ -91,21 +103,20 @@ impl Identities {
             }
             Some(_) => {}
             None => {
-                // No sync is needed: an origin that a power cut takes is in no backup, and is given again.
+                // The leader records the origin, so a power cut must not take it.
                 if let Some(identity) = new_identity().filter(|_| path.is_dir()) {
-                    let text = identity.to_string();
-                    let _ = rustix::fs::setxattr(path, XATTR, text.as_bytes(), XattrFlags::CREATE);
+                    let _ = write(path, &identity);
                 }
             }
         }
         let left = read(path);
-        self.change(|report| report.note(title, found, left));
+        self.change(|report| report.note(title, found, left, is_placed));
     }
 
     /// Notes that a restore, an import or a promotion has put other files at `path` on request.
     pub(crate) fn note_placed(&self, title: &str, path: &Path) {
         let left = read(path);
-        self.change(|report| report.note(title, None, left));
+        self.change(|report| report.note(title, None, left, true));
     }
 
     pub(crate) fn note_removal(&self, volume: &str) {
@@ -115,14 +126,22 @@ impl Identities {
     /// Describes a directory for a backup that is about to copy it, and gives it that backup's mark.
     pub(crate) fn mark(&self, title: &str, dir: &Path) -> DataCopy {
         let found = read(dir);
+        let is_placed = found.is_none() && is_own_or_filled(title, dir);
         let identity = next_identity(dir, found.clone());
         let left = read(dir);
-        self.change(|report| report.note(title, found, left));
+        self.change(|report| report.note(title, found, left, is_placed));
         DataCopy {
             has_files: !crate::disks::is_empty(dir),
             identity,
         }
     }
+}
+
+/// Returns true if a directory without an identity may well have the right data. Only the agent makes
+/// the directory of a volume, and a copy by `cp -r` or a checkout loses the attribute. An empty
+/// directory in the place of a known one has none of its files.
+fn is_own_or_filled(title: &str, path: &Path) -> bool {
+    !title.starts_with('/') || !crate::disks::is_empty(path)
 }
 
 fn next_identity(dir: &Path, stored: Option<DataIdentity>) -> Option<DataIdentity> {

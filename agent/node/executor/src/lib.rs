@@ -48,6 +48,7 @@ mod cluster_requests;
 mod container;
 mod disks;
 mod events;
+mod fingerprint;
 mod fs;
 mod health;
 mod id;

@@ -5,7 +5,7 @@ use super::hostname::Pattern;
 use skep_base::provision::{MANAGERS, MANAGERS_DEFAULT, check_token_lifetime};
 use skep_images::bundle::PublicKey;
 use skep_model::Labels;
-use skep_model::STICKY_LABEL;
+
 use skep_model::access_key::AccessKey;
 use skep_model::labels::{AUTOPILOT_LABEL, BUNDLE_KEYS_LABEL, REBALANCE_LABEL};
 use std::net::{IpAddr, SocketAddr};
@@ -57,10 +57,8 @@ pub fn parse(text: &str) -> (Settings, Vec<Mistake>) {
         mistakes: Vec::new(),
     };
     parser.set_swarm_label(AUTOPILOT_LABEL, MANAGERS_DEFAULT.to_string());
-    // Nobody is on site to notice a lost volume, and boards boot in any order.
-    for label in [STICKY_LABEL, REBALANCE_LABEL] {
-        parser.set_swarm_label(label, true.to_string());
-    }
+    // Boards boot in any order, and the first would keep all tasks.
+    parser.set_swarm_label(REBALANCE_LABEL, true.to_string());
     match toml_span::parse(text) {
         Ok(root) => drop(parser.table(&root, Parser::top_entry)),
         Err(error) => {
@@ -278,7 +276,6 @@ mod tests {
         let labels = [
             (AUTOPILOT_LABEL, "5"),
             (REBALANCE_LABEL, "true"),
-            (STICKY_LABEL, "true"),
             (TOKEN_EXPIRES_LABEL, "90m"),
             (TOKEN_USES_LABEL, "9"),
         ];

@@ -225,6 +225,9 @@ pub struct Replacement {
 pub struct DataPlaces {
     pub paths: Vec<DataPlace>,
     pub points: Vec<HeldPoints>,
+    /// The directories whose data has moved into a project's volume.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub left_paths: Vec<String>,
 }
 
 /// One node's restore points of a volume.

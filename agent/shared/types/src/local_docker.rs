@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 /// `POST` with a [`DockerQuery`] returns a [`DockerSurvey`].
 pub const SURVEY_PATH: &str = "/skep/v1/docker/survey";
-/// `POST` with `name` makes a volume from a copy of Docker's volume of that name.
+/// `POST` makes the volume `name` from a copy of Docker's volume `source`.
 pub const COPY_VOLUME_PATH: &str = "/skep/v1/docker/copy-volume";
 /// `POST` with `name` loads Docker's image of that name, and streams progress as a load does.
 pub const COPY_IMAGE_PATH: &str = "/skep/v1/docker/copy-image";
@@ -21,8 +21,23 @@ pub struct DockerQuery {
     pub volumes: Vec<String>,
     pub images: Vec<String>,
     pub networks: Vec<String>,
+    /// The services that are to get the anonymous volumes of their containers.
+    pub services: Vec<DockerService>,
     /// The numbers of published ports.
     pub ports: Vec<u32>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct DockerService {
+    /// As the project's files have it.
+    pub key: String,
+    pub full_name: String,
+    pub image: String,
+    /// The targets of the anonymous volumes that its file has.
+    pub anonymous_targets: Vec<String>,
+    /// The targets of its other mounts.
+    pub other_targets: Vec<String>,
 }
 
 /// What Docker has of the things in a query. It is empty on a machine without Docker.
@@ -33,6 +48,10 @@ pub struct DockerSurvey {
     pub containers: Vec<DockerContainer>,
     /// Those that have files.
     pub volumes: Vec<DockerVolume>,
+    /// The volumes that the services would have without a name, and that no container of Docker's shows.
+    pub unmatched_volumes: Vec<UnmatchedVolume>,
+    /// If there are such: Docker's anonymous volumes that have files, and that no container uses.
+    pub unused_volumes: Vec<DockerVolume>,
     pub images: Vec<String>,
     /// The digests that those of the images have in their registries, which Docker has pulled.
     pub image_digests: BTreeMap<String, String>,
@@ -73,11 +92,23 @@ pub struct DockerMount {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct DockerVolume {
+    /// The name of its copy.
     pub name: String,
+    /// Its name in Docker, which differs for an anonymous volume.
+    pub source: String,
     /// The directory of its files.
     pub path: String,
     pub bytes: u64,
     pub copy: EarlierCopy,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct UnmatchedVolume {
+    /// The name that skep gives it.
+    pub name: String,
+    pub service: String,
+    pub target: String,
 }
 
 /// Whether the node has copied one of Docker's volumes before.

@@ -72,9 +72,7 @@ pub struct Restore {
     /// The stack returns to the instant of `point`: with each volume that has that point, and to the
     /// revision that ran then. Only a leader that serves timelines knows this.
     pub is_instant: bool,
-    /// Of a stack's volumes, only these return.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub only_volumes: Option<std::collections::BTreeSet<String>>,
+
     /// The files that it replaces become local volumes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_files: bool,

@@ -99,14 +99,31 @@ pub(super) fn build_specs(
         }
         specs.services.push(spec);
     }
-    for (key, volume) in stack.volumes.iter().filter(|_| stack.is_compose()) {
+    for (key, volume) in &stack.volumes {
         if volume.external.is_external {
             let name = if volume.name.is_empty() {
                 key
             } else {
                 &volume.name
             };
-            specs.external_volumes.insert(name.clone());
+            // A template stands for names that only the tasks know.
+            if !name.contains("{{") {
+                specs.external_volumes.insert(name.clone());
+            }
+        }
+    }
+    for spec in &mut specs.services {
+        let mounts = spec.task_template.container_spec.mounts.iter();
+        let names = mounts.map(|mount| &mount.source);
+        let external: BTreeSet<&String> = names
+            .filter(|name| specs.external_volumes.contains(*name))
+            .collect();
+        if !external.is_empty() {
+            let names: Vec<&str> = external.into_iter().map(String::as_str).collect();
+            spec.labels.insert(
+                skep_model::EXTERNAL_VOLUMES_LABEL.to_owned(),
+                names.join(","),
+            );
         }
     }
     let used_networks = stack.services.values().flat_map(|service| {

@@ -90,6 +90,8 @@ pub const TABLE: &[Label] = &[
     label(Service, RESTART_UNSTATED_LABEL, "=true", ""),
     label(Service, NODE_REMOVED_LABEL, "=true", ""),
     label(Service, STOP_ORDER_LABEL, "={}", ""),
+    label(Service, data_terms::DATA_TERMS_LABEL, "={}", ""),
+    label(Service, EXTERNAL_VOLUMES_LABEL, "=films", ""),
     label(Service, RESTART_WITH_LABEL, "=db", ""),
     label(Service, OPTIONAL_LABEL, "=db", ""),
     label(Service, PRE_START_OF_LABEL, "=web", ""),
@@ -107,8 +109,8 @@ pub const TABLE: &[Label] = &[
         .details("A list with commas. For a renamed service, it names the old volume. See [data](failures.md#data)"),
     label(Service, NO_BACKUP_LABEL, "=/films", "Leave the data of the mount with this target out of backups")
         .details("A list with commas. See [backups](backup.md#what-a-backup-has)"),
-    label(Service, STICKY_LABEL, "=true", "Keep each task on the node that has its volumes").requires(Value::Boolean)
-        .details("A replacement waits for that node. `false` overrides the swarm's label"),
+    label(Service, STICKY_LABEL, "=false", "Let a task start on another node, without its data").requires(Value::Boolean)
+        .details("Without it, a task with [data](failures.md#data) waits for its node. With `true`, any task does"),
     label(Service, DATA_OVERLAP_LABEL, "=true", "Let two containers use the service's data at once, so that order: start-first applies").requires(Value::Boolean)
         .details("See [updates](compose.md#updates)"),
     label(Service, RESCHEDULE_LABEL, "=10m", "Wait this long for a lost node before replacing its tasks").requires(Value::Duration)
@@ -176,8 +178,8 @@ pub const TABLE: &[Label] = &[
         .details("`swarm update --autopilot` sets it"),
     label(Swarm, REBALANCE_LABEL, "=true", "Rebalance every service that keeps no data on its node").takes(Value::Boolean)
         .details("`swarm update --rebalance` sets it"),
-    label(Swarm, STICKY_LABEL, "=true", "Make every service with a named local volume sticky").takes(Value::Boolean)
-        .details("`swarm update --sticky` sets it. See [data](failures.md#data)"),
+    label(Swarm, STICKY_LABEL, "=false", "Let the tasks of Swarm's services start without their data").takes(Value::Boolean)
+        .details("`swarm update --sticky=false` sets it"),
     label(Swarm, WORKER_ACCESS_LABEL, "=read", "What workers may do to the swarm")
         .details("See [workers](security.md#workers)"),
     label(Swarm, BUNDLE_KEYS_LABEL, "=KEY", "Deploy only bundles that one of these keys signed")

@@ -73,6 +73,24 @@ pub fn bound_by_volume(mount: &Mount) -> Option<&String> {
     options.get("device").filter(|_| binds)
 }
 
+/// Returns true if the task writes to a volume on a file server, such as one for NFS.
+pub fn writes_to_server(mount: &Mount) -> bool {
+    let options = mount.volume_options.iter();
+    let mut drivers = options.flat_map(|options| &options.driver_config);
+    holds_data(mount)
+        && drivers.any(|driver| {
+            let kind = driver.options.get("type").map_or("", String::as_str);
+            VolumeBacking::of(&driver.options) == VolumeBacking::Elsewhere
+                && !["tmpfs", "ramfs"].contains(&kind)
+        })
+}
+
+/// Returns true if a service's labels allow it to leave the data that it has at `target` behind.
+pub fn leaves_data(labels: &Labels, target: &str) -> bool {
+    let left = labels.get(LEAVE_DATA_LABEL);
+    left.is_some_and(|left| lists_target(left, target))
+}
+
 /// Returns true if a label's list of targets has this one.
 pub fn lists_target(list: &str, target: &str) -> bool {
     let mut named = list
@@ -115,6 +133,24 @@ pub fn binds_data(mount: &Mount) -> bool {
 /// other such services.
 pub fn is_single(service: &Service) -> bool {
     !service.spec.mode.is_global() && service.spec.mode.replicas() <= 1
+}
+
+/// Returns true if the service's only task writes to a file server, so that a replacement on another
+/// node would be a second writer for as long as the first runs.
+pub fn is_sole_writer(service: &Service) -> bool {
+    let spec = &service.spec;
+    let mut mounts = spec.task_template.container_spec.mounts.iter();
+    mounts.any(writes_to_server)
+        && spec.mode.replicated.is_some()
+        && is_single(service)
+        && !may_overlap(&spec.labels)
+        && label_bool(&spec.labels, STICKY_LABEL) != Some(false)
+}
+
+/// Returns true if the task has a named local volume, or writes to a directory of its node.
+pub fn has_data_on_node(task: &TaskSpec) -> bool {
+    let mut mounts = task.container_spec.mounts.iter();
+    has_local(task) || mounts.any(|mount| data_path(mount).is_some())
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use crate::*;
 
-/// Service label that makes the service sticky if `true`.
+/// Service label that says whether the service is sticky. Without it, one with data is.
 pub const STICKY_LABEL: &str = "skep.sticky";
 
 /// Returns true if a service with these labels is sticky: a replacement task goes to the same node
@@ -18,4 +18,12 @@ pub fn needs_its_data(labels: &Labels, slot: u64) -> bool {
     // A global service has no slots.
     slot > 0
         && label_bool(labels, STICKY_LABEL).unwrap_or_else(|| replication::keeps_volumes(labels))
+}
+
+/// Service label: the volumes that its file calls external, separated by commas. No node creates them.
+pub const EXTERNAL_VOLUMES_LABEL: &str = "skep.external-volumes";
+
+pub fn external_volumes(labels: &Labels) -> impl Iterator<Item = &str> {
+    let list = labels.get(EXTERNAL_VOLUMES_LABEL);
+    list.into_iter().flat_map(|list| list.split(','))
 }

@@ -206,8 +206,10 @@ pub struct PointOrder {
     /// The files that a restore replaces become a local volume, which outlasts their point.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_files: bool,
+    /// The point is made only once the tasks of `stacks` have stopped, so that it has all their writes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_final: bool,
 }
-
 impl PointOrder {
     pub fn key(&self) -> String {
         format!("{:016x}", self.id)
@@ -219,7 +221,7 @@ impl PointOrder {
 
     /// Returns true if the volumes' tasks, and those of `stacks`, must not run.
     pub fn stops_tasks(&self) -> bool {
-        self.is_restore() && self.stage != OrderStage::Fetching
+        self.is_final || self.is_restore() && self.stage != OrderStage::Fetching
     }
 
     /// Says what the order waits for.
@@ -246,7 +248,7 @@ pub struct PointSource {
     pub holder: NodeId,
 }
 
-/// An order without a restore has only the last stage.
+/// An order without a restore has only the last stage, or for a final point the last two.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OrderStage {
     /// The primary's node unpacks the point beside the volume, while the tasks run.

@@ -81,6 +81,18 @@ impl Service {
     pub fn update_state(&self) -> Option<UpdateState> {
         self.update_status.as_ref().map(|status| status.state)
     }
+
+    /// Returns the status with which a paused update goes on, once the cause of its failure is gone.
+    pub fn resumed_update(&self) -> Option<UpdateStatus> {
+        let mut status = self.update_status.clone()?;
+        status.state = match status.state {
+            UpdateState::Paused => UpdateState::Updating,
+            UpdateState::RollbackPaused => UpdateState::RollbackStarted,
+            _ => return None,
+        };
+        "update in progress".clone_into(&mut status.message);
+        Some(status)
+    }
 }
 
 /// Identifies the current run of a job. Each change of its spec starts a new run.

@@ -30,6 +30,17 @@ pub enum StackRequest {
     },
 }
 
+impl StackRequest {
+    /// Returns true if the leader is only to say what it would change.
+    pub fn is_dry_run(&self) -> bool {
+        match self {
+            Self::Deploy(deploy) => deploy.options.dry_run,
+            Self::Operate { order, .. } => order.is_dry_run,
+            _ => false,
+        }
+    }
+}
+
 /// The objects of a stack. Services refer to networks, secrets and configs by name.
 #[derive(Clone, Debug, Default)]
 pub struct StackDeploy {
@@ -75,7 +86,7 @@ pub struct DeployOptions {
     /// The variables that the stack's files have read.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub variables: Vec<variables::VariableUse>,
-    /// The volumes that a project's files call external, and that must therefore exist.
+    /// The volumes that the stack's files call external, and that must therefore exist.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub external_volumes: BTreeSet<String>,
     /// The project's services whose files neither name a restart policy nor show them to be servers.
@@ -116,10 +127,7 @@ pub struct StackReport {
     /// Docker's client.
     pub actions: Vec<String>,
     pub warnings: Vec<Notice>,
-    /// Those of `warnings` that say that the release gets no restore point. The owner must read
-    /// them before its tasks touch the data.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub urgent_warnings: Vec<Notice>,
+
     /// The plan of a deploy.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<ServiceChange>,
@@ -265,6 +273,16 @@ pub struct StackRollout {
     /// The stack's first revision has started on data that an earlier stack of its name has left.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub inherits_data: bool,
+    /// No task of it starts without the restore points that its volumes should get.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub needs_points: bool,
+    /// The services whose new images have changed their data, or may have. The leader notes them when
+    /// the revision fails.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub changed_data: BTreeSet<String>,
+    /// The services that the leader has rolled back because their new images had not.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub unchanged_data: BTreeSet<String>,
 }
 
 /// The objects of one revision, each kind in the order of their names.

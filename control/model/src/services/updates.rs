@@ -3,7 +3,6 @@
 //! An *update* is a release in which the leader gives services the image that their tag has in its
 //! registry now. An image's *name* is its repository and its tag, as the services' specs have them.
 
-use crate::nightly::Schedule;
 use crate::*;
 use std::collections::BTreeSet;
 
@@ -24,6 +23,25 @@ pub struct ProjectUpdates {
     /// By the image's name.
     pub images: BTreeMap<String, WatchedImage>,
     pub latest: Option<Update>,
+    /// It lasts until the leader has told the isolated tasks to stop, whatever has ended the update.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub isolation: Option<Isolation>,
+    /// An image that had worked has failed in isolation, so no later update isolates the project.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub needs_network: bool,
+}
+
+/// Keeps everything outside a project from its data while an update is tried, so that the data can
+/// return without the loss of an acknowledged write.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Isolation {
+    /// The version of the state before it began. All later tasks of the project are isolated.
+    pub since: u64,
+    /// The services that run meanwhile.
+    pub services: BTreeSet<String>,
+    /// The only networks that their containers join.
+    pub networks: BTreeSet<NetworkId>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,6 +70,9 @@ pub struct Sighting {
     /// The paths that only one of the two images declares as a volume, if the check has read their
     /// configs.
     pub changed_volumes: Option<BTreeSet<String>>,
+    /// Why the fleet does not take that image by itself.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub drawback: Option<String>,
 }
 
 /// The stages that precede an update's release, in their order.
@@ -127,12 +148,12 @@ pub enum UpdateStage {
     #[default]
     Deploying,
     Deployed,
-    /// It has failed before it was deployed, and the leader returns its data and its images.
+    /// It has failed in isolation, and the leader returns its data and its images.
     Undoing,
     Undone,
     /// The data could not be returned, so the new images stay.
     Stuck,
-    /// It has failed, and has got the ordinary rollback, which leaves the data as it is.
+    /// It has failed, and the leader has treated it as any other release, which leaves the data as it is.
     RolledBack,
     /// Its restore point could not be made, so it was rolled back before a task started.
     Withdrawn,
@@ -242,12 +263,6 @@ pub enum UpdateWork {
     ReturnToPoint {
         revision: u64,
         point: String,
-        volumes: BTreeSet<String>,
-    },
-    RestoreBackup {
-        schedule: Schedule,
-        name: String,
-        services: BTreeSet<String>,
     },
 }
 

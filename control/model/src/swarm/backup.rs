@@ -69,6 +69,8 @@ pub struct BackedUpData {
 #[serde(rename_all = "PascalCase", default)]
 pub struct DataPlace {
     pub path: String,
+    /// Where the service mounts it.
+    pub target: String,
     pub node: NodeId,
     pub hostname: String,
     pub service: String,

@@ -16,6 +16,7 @@ pub mod project_files;
 pub mod site;
 mod site_jobs;
 mod site_requests;
+pub mod takeover;
 mod upgrade;
 
 pub use access::*;

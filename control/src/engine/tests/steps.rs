@@ -143,8 +143,8 @@ fn the_leader_takes_back_only_what_is_not_tied_to_a_step_that_has_started() {
     assert_eq!(
         board.conditions(),
         [
-            "revision 2 of shop failed after its step migrate had started, so these services \
-          were not rolled back: db, migrate, web"
+            "revision 2 of shop has failed, and the step migrate has started, so these services \
+         are not rolled back: db, migrate, web"
         ]
     );
 
@@ -219,13 +219,13 @@ fn a_second_deploy_starts_nothing_on_a_step_that_fails_again() {
 }
 
 #[test]
-fn a_failure_action_does_not_take_back_the_dependant_of_a_step() {
+fn a_failure_action_takes_back_the_dependant_of_a_step_and_runs_no_older_step() {
     let mut board = Board::running(shop(FIRST));
     let mut second = shop(["db1", "step-of-2", "crash-after-1", "worker1"]);
     let config = second.services[2].update_config.get_or_insert_default();
     config.failure_action = "rollback".into();
     let starts = board.deploy(second, 60);
-    assert_eq!(count(&starts, "web1"), 0, "{starts:?}");
+    assert_eq!(starts, ["step-of-2", "crash-after-1", "web1"]);
     assert_eq!(board.node.revisions(), [Deployed, Failed]);
 }
 

@@ -5,7 +5,6 @@ use super::verdicts::Containers;
 use super::*;
 use crate::health::{Condition, Kind, Monitor};
 use crate::updates::{Pace, StepKind, statuses};
-use skep_model::data_restore::{DataRestore, Handover, RestoreOrder, StepAnswer};
 use skep_model::nightly::{Night, NightlyBackup, NightlyRequest, Schedule};
 use skep_model::stack::{StackDeploy, StackRequest};
 use skep_model::updates::*;
@@ -31,10 +30,6 @@ struct Leader {
     faults: BTreeMap<&'static str, UpdateAnswer>,
     /// The kind of each step that was taken.
     steps: Vec<&'static str>,
-    /// The services whose data the last restore has returned.
-    restored: BTreeSet<String>,
-    /// The project as its last backup has it.
-    backup: StackDeploy,
 }
 
 /// Each service is `NAME`, with `+` if it wants updates, `$` if it has data, and `>OTHER` for a dependency.
@@ -89,8 +84,6 @@ impl Leader {
             changed_volumes: BTreeSet::new(),
             faults: BTreeMap::new(),
             steps: Vec::new(),
-            restored: BTreeSet::new(),
-            backup: deploy.clone(),
         };
         leader.node.deploy_stack(deploy);
         leader.run(30);
@@ -169,7 +162,7 @@ impl Leader {
             UpdateWork::Check { .. } => "check",
             UpdateWork::Fetch { .. } => "fetch",
             UpdateWork::BackUp => "backup",
-            UpdateWork::ReturnToPoint { .. } | UpdateWork::RestoreBackup { .. } => "undo",
+            UpdateWork::ReturnToPoint { .. } => "undo",
         };
         self.steps.push(kind);
         if let Some(fault) = self.faults.get(kind) {
@@ -187,55 +180,19 @@ impl Leader {
                     changed_volumes: Some(self.changed_volumes.clone()),
                     latest: latest.into(),
                     running,
+                    drawback: (latest == "older").then(|| "the tag has an older image".into()),
                 });
             }
             UpdateWork::BackUp => {
-                for spec in &mut self.backup.services {
-                    *spec = self.node.service(&spec.name).spec;
-                }
                 return UpdateAnswer::BackedUp(NewBackup {
                     name: "1.2".into(),
                     location: "/mnt/usb".into(),
                 });
             }
-            UpdateWork::RestoreBackup { services, .. } => {
-                self.restored = services;
-                self.restore();
-            }
+
             UpdateWork::Fetch { .. } | UpdateWork::ReturnToPoint { .. } => {}
         }
         UpdateAnswer::Done
-    }
-
-    /// Takes the steps of a restore, as its client and the leader's agent would.
-    fn restore(&mut self) {
-        let mut handover = Handover {
-            id: self.node.engine.state.version(),
-            keeps_data: true,
-            ..Handover::default()
-        };
-        let stacks = &mut handover.plan.stacks;
-        stacks.insert("shop".into(), serde_json::Value::Null);
-        let begin = Box::new(RestoreOrder::Begin(Box::new(handover)));
-        self.node.request(Request::DataRestore(begin)).unwrap();
-        // Stopped services must not pass for ones that have recovered.
-        self.containers.run(&mut self.node, 90);
-        for answer in [
-            StepAnswer::Done,
-            StepAnswer::Deployed(Box::default()),
-            StepAnswer::Done,
-        ] {
-            if matches!(answer, StepAnswer::Deployed(_)) {
-                self.node.deploy_stack(self.backup.clone());
-            }
-            let advance = RestoreOrder::Advance {
-                version: self.node.engine.state.record_version::<DataRestore>(""),
-                answer,
-                waited_ms: 0,
-            };
-            let advance = Request::DataRestore(Box::new(advance));
-            self.node.request(advance).unwrap();
-        }
     }
 
     fn digest_of(&self, service: &str) -> String {
@@ -321,12 +278,10 @@ fn notify_only_raises_a_condition_until_the_owner_deploys() {
 }
 
 #[test]
-fn data_without_a_way_back_holds_only_the_images_that_may_change_it() {
-    let mut leader = Leader::with(project("shop", "app+>db db$ static+"));
+fn an_update_waits_until_all_data_of_its_project_has_a_way_back() {
+    let mut leader = Leader::with(project("shop", "app+ db$"));
     leader.push("app", GOOD);
-    leader.push("static", GOOD);
     leader.run(120);
-    assert_eq!(leader.digest_of("shop_static"), GOOD);
     assert_eq!(leader.digest_of("shop_app"), "first");
     leader.assert_only_condition(Kind::UpdateStalled, "skep backup schedule DEST");
 
@@ -343,46 +298,6 @@ fn data_without_a_way_back_holds_only_the_images_that_may_change_it() {
     assert_eq!(leader.digest_of("shop_app"), GOOD);
     assert_eq!(leader.tag("app").as_deref(), Some(GOOD));
     assert_eq!(leader.conditions(), []);
-}
-
-/// Gives the project's last service a bind mount in place of its volume.
-fn with_bind(mut deploy: StackDeploy, source: &str, read_only: bool) -> StackDeploy {
-    let service = deploy.services.last_mut().unwrap();
-    service.task_template.container_spec.mounts = vec![Mount {
-        kind: "bind".into(),
-        source: source.into(),
-        target: "/media".into(),
-        read_only,
-        ..Mount::default()
-    }];
-    deploy
-}
-
-#[test]
-fn an_update_waits_while_a_service_without_a_part_in_it_writes_to_its_data() {
-    for (stack, other, path, read_only, waits) in [
-        ("films", "loader", "/srv/media", false, true),
-        ("films", "loader", "/srv/media/new", false, true),
-        ("films", "loader", "/srv/media2", false, false),
-        ("films", "loader", "/srv/media", true, false),
-        ("shop", "loader", "/srv/media", false, true),
-        ("shop", "web>app", "/srv/media", false, false),
-    ] {
-        let mut leader = Leader::with(with_bind(project("shop", "app+"), "/srv/media", false));
-        let mut second = with_bind(project(stack, other), path, read_only);
-        if stack == "shop" {
-            second.services.push(leader.node.service("shop_app").spec);
-        }
-        leader.node.deploy_stack(second);
-        leader.schedule_backups();
-        leader.push("app", GOOD);
-        leader.run(180);
-        let expected = if waits { "first" } else { GOOD };
-        assert_eq!(leader.digest_of("shop_app"), expected, "{other} at {path}");
-        if waits {
-            leader.assert_only_condition(Kind::UpdateStalled, "_loader writes to /srv/media too");
-        }
-    }
 }
 
 #[test]
@@ -402,83 +317,50 @@ fn an_update_waits_if_its_image_changes_a_volume_that_the_service_does_not_mount
 }
 
 #[test]
-fn an_early_failure_returns_the_image_only_with_the_data_and_is_not_tried_again() {
-    let mut leader = Leader::with(project("shop", "app+$>db db$ other$"));
+fn without_isolation_neither_the_data_nor_the_older_image_returns_by_itself() {
+    for digest in [CRASHES_AT_ONCE, CRASHES_LATE] {
+        let mut leader = Leader::with(project("shop", "app+$"));
+        leader.schedule_backups();
+        leader.push("app", digest);
+        leader.run(600);
+        // A deploy that changes nothing leaves the update alone.
+        let mut same = project("shop", "app+$");
+        same.services = vec![leader.node.service("shop_app").spec];
+        same.options.rollback_on_failure = true;
+        same.options.keeps_steps = true;
+        leader.node.deploy_stack(same);
+        leader.run(600);
+        assert_eq!(leader.digest_of("shop_app"), digest);
+        assert_eq!([leader.count("deploy"), leader.count("undo")], [1, 0]);
+        let conditions = leader.conditions();
+        let failure = conditions.iter().find(|one| one.kind == Kind::UpdateFailed);
+        let remedy = &failure.unwrap().remedy;
+        assert!(
+            remedy.contains("restore --force '/mnt/usb#1.2' shop"),
+            "{remedy}"
+        );
+    }
+}
+
+#[test]
+fn an_image_without_data_of_its_own_goes_back_and_leaves_the_database() {
+    let mut leader = Leader::with(project("shop", "app+ db$"));
     leader.schedule_backups();
     leader.push("app", CRASHES_AT_ONCE);
-    leader
-        .faults
-        .insert("undo", UpdateAnswer::failed("the NAS sleeps".into()));
-    leader.run(110);
-    assert!(leader.count("undo") > 0, "{:?}", leader.steps);
-    assert_eq!(leader.digest_of("shop_app"), CRASHES_AT_ONCE);
-    assert_eq!(leader.conditions(), []);
-
-    leader.faults.clear();
-    leader.pace = Pace::default();
     leader.run(900);
     assert_eq!(leader.digest_of("shop_app"), "first");
-    assert_eq!(
-        leader.restored,
-        ["shop_app", "shop_db"].map(Into::into).into()
-    );
     assert_eq!(leader.tag("app"), None);
-    assert_eq!(leader.count("deploy"), 1);
-    leader.assert_only_condition(Kind::UpdateFailed, "taken back with its data");
-
-    leader.push("app", GOOD);
-    leader.run(120);
-    assert_eq!(leader.digest_of("shop_app"), GOOD);
-    assert_eq!(leader.conditions(), []);
-}
-
-#[test]
-fn data_that_cannot_return_leaves_the_new_image_and_names_the_command() {
-    let mut leader = Leader::with(project("shop", "app+$"));
-    leader.schedule_backups();
-    leader.push("app", CRASHES_AT_ONCE);
-    leader
-        .faults
-        .insert("undo", UpdateAnswer::failed("no disk".into()));
-    leader.run(900);
-    assert_eq!(leader.count("undo"), 5);
-    assert_eq!(leader.digest_of("shop_app"), CRASHES_AT_ONCE);
-    let conditions = leader.conditions();
-    let failure = conditions.iter().find(|one| one.kind == Kind::UpdateFailed);
-    let remedy = &failure.unwrap().remedy;
-    assert!(
-        remedy.contains("restore --force '/mnt/usb#1.2' shop"),
-        "{remedy}"
-    );
-}
-
-#[test]
-fn a_late_failure_returns_no_data() {
-    let mut leader = Leader::with(project("shop", "app+$"));
-    leader.schedule_backups();
-    leader.push("app", CRASHES_LATE);
-    leader.run(1_200);
-    assert_eq!(leader.digest_of("shop_app"), "first");
     assert_eq!([leader.count("deploy"), leader.count("undo")], [1, 0]);
     leader.assert_only_condition(Kind::UpdateFailed, "restore --force '/mnt/usb#1.2' shop");
 }
 
 #[test]
-fn a_deploy_of_the_owner_ends_the_return_of_the_data() {
-    let mut leader = Leader::with(project("shop", "app+$"));
-    leader.schedule_backups();
-    leader.push("app", CRASHES_AT_ONCE);
-    leader
-        .faults
-        .insert("undo", UpdateAnswer::failed("no disk".into()));
-    leader.run(110);
-    let mut correction = project("shop", "app+$");
-    correction.services[0].task_template.container_spec.image = "app@correction".into();
-    leader.node.deploy_stack(correction);
-    leader.steps.clear();
+fn an_older_image_is_not_taken() {
+    let mut leader = Leader::with(project("shop", "web+"));
+    leader.push("web", "older");
     leader.run(300);
-    assert_eq!(leader.steps.len(), leader.count("check"));
-    assert_eq!(leader.digest_of("shop_app"), "correction");
+    assert_eq!(leader.digest_of("shop_web"), "first");
+    assert!(leader.note().contains("waits: the tag has an older image"));
 }
 
 #[test]

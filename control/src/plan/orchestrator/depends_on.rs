@@ -9,6 +9,7 @@ use crate::state::dependencies::{find, has_started};
 use skep_model::calendar::is_scheduled;
 use skep_model::project::Project;
 use skep_model::site::{Site, Stage};
+use skep_model::stack::StackHistory;
 
 /// Returns a message that names the first unmet dependency, if the service must wait.
 pub(crate) fn wait_reason(input: PlanInput<'_>, service: &Service) -> Option<String> {
@@ -65,6 +66,14 @@ pub(super) fn new_spec_wait_reason(input: PlanInput<'_>, service: &Service) -> O
         {
             return false;
         }
+        // Its owner has said that the older version can use the data, however far the step has got.
+        if is_rollback
+            && condition == Condition::Completed
+            && has_failed(input, other)
+            && has_returned_alone(input.state, service)
+        {
+            return false;
+        }
         // The older version of a step may refuse the data, which the older service would then damage.
         let is_step = condition == Condition::Completed && !is_scheduled(&other.spec.labels);
         !is_rollback || is_step
@@ -72,6 +81,25 @@ pub(super) fn new_spec_wait_reason(input: PlanInput<'_>, service: &Service) -> O
     let reason = first_unmet(input, service, counts)?;
     // This service may carry the site's link, without which nobody could repair the step.
     (!is_rollback || !is_regaining_channel(input.state)).then_some(reason)
+}
+
+/// Returns true if the service has been rolled back from its project's current revision, because that
+/// revision says that its versions fit either data.
+fn has_returned_alone(state: &State, service: &Service) -> bool {
+    let released = service.spec.labels.get(STACK_LABEL).and_then(|stack| {
+        let history: StackHistory = state.record(stack)?;
+        let content = state.stack_content(stack, history.rollout.revision)?;
+        content.service(&service.spec.name).cloned()
+    });
+    released.is_some_and(|spec| {
+        fits_either_data(
+            state,
+            &Service {
+                spec,
+                ..service.clone()
+            },
+        )
+    })
 }
 
 /// Returns true if the owner has ordered the service's start while its dependency was stopped, and so has
@@ -120,7 +148,7 @@ fn has_failed(input: PlanInput<'_>, step: &Service) -> bool {
 }
 
 /// Returns true if Compose would no longer wait for a service: it has failed, or is unhealthy.
-fn has_given_up(input: PlanInput<'_>, service: &Service) -> bool {
+pub(in crate::plan) fn has_given_up(input: PlanInput<'_>, service: &Service) -> bool {
     let slots = wanted_slots(input.state, input.seen, service, |_| false);
     slots.iter().any(|slot| {
         let error = slot
@@ -143,6 +171,13 @@ pub(super) fn is_regaining_channel(state: &State) -> bool {
 /// No report marks that moment.
 pub(super) fn wake_when_healthy(pass: &mut PlanPass<'_>, service: &Service) {
     let input = pass.input;
+    // The updated services of an isolated project wait for all others. This pass takes each blocked service.
+    let stack = service.spec.labels.get(STACK_LABEL);
+    if stack.is_some_and(|stack| input.state.isolation(stack).is_some())
+        && let Some(time) = healthy_since(input, service).filter(|time| *time > input.now)
+    {
+        pass.wake_nodes(time);
+    }
     for dependency in Dependency::all(&service.spec.labels).unwrap_or_default() {
         if dependency.condition == Condition::Healthy
             && let Some(other) = find(input.state, service, &dependency.service)
@@ -197,7 +232,7 @@ fn first_unmet(
     unmet.map(|what| format!("waits for {what} ({DEPENDS_LABEL})"))
 }
 
-pub(super) fn is_met(input: PlanInput<'_>, other: &Service, condition: Condition) -> bool {
+pub(in crate::plan) fn is_met(input: PlanInput<'_>, other: &Service, condition: Condition) -> bool {
     let mut comparer = RevisionComparer::default();
     let is_compose = is_compose(&other.spec.labels);
     // The last release's set-up step says nothing of this one's.

@@ -198,6 +198,7 @@ fn may_stay(
         || input.has_older_primary(assignment)
         || input.is_stopped_for_restore(assignment)
         || input.binds_adopted_path(assignment)
+        || known_data::may_run_on_wrong_data(input.state, assignment)
     {
         return false;
     }
@@ -235,6 +236,7 @@ fn waits_for_node(input: PlanInput<'_>, service: &Service, node: &Node, task: &A
     };
     mode.global.is_some()
         || is_at_home()
+        || input.is_unfenced_writer(task)
         || input.has_unknown_outcome(task)
         || input.reschedule_at(task).is_some()
 }

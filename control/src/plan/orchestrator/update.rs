@@ -151,10 +151,9 @@ impl UpdatePolicy {
                 "rollback" => FailureAction::Rollback,
                 _ => FailureAction::Pause,
             },
-            // Two servers on one directory lose writes, unless their owner says that they do not.
             is_start_first: config.order == "start-first"
                 && !is_fenced(&service.spec.labels)
-                && (!volumes::is_sticky(state, service) || may_overlap(&service.spec.labels))
+                && !volumes::forbids_overlap(state, service)
                 && !networks.any(|network| network.driver_opts.contains_key(ADDRESS_OPTION)),
             // Excludes `on-failure`: most servers use it, and one that exits with 0 would not even
             // be restarted. In a Compose file, set-up steps have it too.

@@ -12,7 +12,7 @@ mod later_writes;
 mod moves;
 pub(super) mod orders;
 mod points;
-pub(super) mod release_warnings;
+pub(super) mod release_points;
 mod replicas;
 pub(crate) mod requests;
 mod status;

@@ -14,6 +14,9 @@ use skep_model::replication::{
 /// whole volume for a point of its own. The tasks of the running release go on meanwhile.
 const RELEASE_WAIT_MS: u64 = 600_000;
 
+/// The same while its tasks are stopped. After that, the running release resumes.
+const FINAL_WAIT_MS: u64 = 180_000;
+
 pub(super) fn open(state: &State) -> impl Iterator<Item = PointOrder> {
     state.records::<PointOrder>().map(|(_, order)| order)
 }
@@ -36,7 +39,7 @@ impl PlanInput<'_> {
 /// Returns why the task may not be placed yet.
 pub(super) fn wait_reason(state: &State, task: &Assignment) -> Option<String> {
     let Some(order) = open(state).find(|order| concerns(state, order, task)) else {
-        return state.update_without_point(state.service(&task.service)?);
+        return volumes::points::release_without_point(state, state.service(&task.service)?);
     };
     Some(match (&order.failure, &order.label.release) {
         (Some(failure), Some(step)) => {
@@ -165,8 +168,12 @@ pub(super) fn advance(input: PlanInput<'_>, timers: &mut Timers) -> Vec<Change> 
             continue;
         }
         let since = *timers.orders.entry(order.id).or_insert(input.now);
-        let is_late =
-            !order.is_restore() && timers.has_passed(input.now, since.plus(RELEASE_WAIT_MS));
+        let wait_ms = if order.is_final {
+            FINAL_WAIT_MS
+        } else {
+            RELEASE_WAIT_MS
+        };
+        let is_late = !order.is_restore() && timers.has_passed(input.now, since.plus(wait_ms));
         let results = order
             .volumes
             .keys()
@@ -182,7 +189,7 @@ pub(super) fn advance(input: PlanInput<'_>, timers: &mut Timers) -> Vec<Change> 
             // Some files may be exchanged already, so each volume needs its own outcome.
             OrderStage::Applying if is_complete || is_late => None,
             OrderStage::Applying => continue,
-            _ if failure.is_some() => None,
+            _ if failure.is_some() || is_late => None,
             OrderStage::Fetching if is_complete => Some(OrderStage::Stopping),
             OrderStage::Stopping if have_tasks_stopped(input, &order) => Some(OrderStage::Applying),
             _ => continue,

@@ -6,9 +6,11 @@
 use super::*;
 use skep_model::error::ApiError;
 use skep_model::replication::{
-    Handover, KEEP_OPTION, PointLabel, ReleaseAttempt, ReleaseStep, RunningRelease, parse_keep,
+    Handover, KEEP_OPTION, OrderStage, PointLabel, ReleaseAttempt, ReleaseStep, RunningRelease,
+    parse_keep,
 };
 use skep_model::stack::{RevisionStatus, StackHistory};
+use skep_model::updates::UpdateStage;
 
 /// Adds the changes of the group's policies, and of a new order, to the pass.
 pub(super) fn review(pass: &mut PlanPass<'_>, group: &Group<'_>) -> Result<(), ApiError> {
@@ -259,8 +261,19 @@ fn release_order(
         to: to.revision,
     });
     let volumes = group.volumes.iter();
+    let is_final = stacks.iter().any(|stack| {
+        let update = state.current_update(stack);
+        state.isolation(stack).is_some()
+            && update.is_some_and(|update| update.stage == UpdateStage::Deploying)
+    });
     PointOrder {
         id,
+        is_final,
+        stage: if is_final {
+            OrderStage::Stopping
+        } else {
+            OrderStage::Applying
+        },
         label: PointLabel {
             release,
             ..PointLabel::new(pass.input.wall, suffix.into(), cause)

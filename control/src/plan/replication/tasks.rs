@@ -86,6 +86,10 @@ pub(in crate::plan) fn home(
     task: &Assignment,
 ) -> Result<Option<NodeId>, String> {
     orders::wait_reason(input.state, task).map_or(Ok(()), Err)?;
+    let service = input.state.service(&task.service);
+    service
+        .and_then(|service| isolation::wait_reason(input, service))
+        .map_or(Ok(()), Err)?;
     let all = volumes::replicated(input.state, task);
     for (name, record) in &all {
         let (other, first) = &all[0];

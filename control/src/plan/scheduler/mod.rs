@@ -115,8 +115,10 @@ fn home(
     let primary =
         replication::tasks::home(pass.input, task)?.and_then(|node| loads.node_index(&node));
     let owner = namespaces::home(pass, loads, group, task)?;
+    let returned = known_data::home_after_removal(pass.input, group.service, task)?;
     let own = owner
         .or(primary)
+        .or(returned.and_then(|node| loads.node_index(&node)))
         .or_else(|| data::home(pass, loads, group, task))
         .or_else(|| lasting::home(pass, loads, group, task));
     match own {

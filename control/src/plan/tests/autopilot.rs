@@ -134,13 +134,15 @@ fn surplus_managers_are_demoted_without_losing_quorum() {
 }
 
 #[test]
-fn a_site_does_not_stay_with_two_managers() {
+fn only_an_owner_makes_two_managers_and_a_site_does_not_stay_with_them() {
     for (is_site, nodes, managers, expected) in [
         (true, 2, 1, 1),
         (true, 2, 2, 1),
         (true, 3, 1, 3),
         (true, 3, 2, 3),
-        (false, 2, 1, 2),
+        (false, 2, 1, 1),
+        (false, 2, 2, 2),
+        (false, 3, 1, 3),
     ] {
         let mut sim = autopilot_cluster(nodes, managers, "3");
         if is_site {

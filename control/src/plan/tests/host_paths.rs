@@ -142,18 +142,14 @@ fn with_data() -> Disks {
 
 #[test]
 fn no_second_directory_stands_in_for_the_first() {
-    let cases: [Case; 5] = [
-        (
-            |it| it.cluster.set_liveness(2, NodeLiveness::Down),
-            "is on n0002",
-        ),
-        (|it| it.cluster.drain(&[2]), "is on n0002"),
+    let cases: [Case; 4] = [
+        (|it| it.cluster.drain(&[2]), "on n0002"),
         (
             |it| {
                 it.cluster.set_liveness(2, NodeLiveness::Down);
                 it.redeploy();
             },
-            "is on n0002",
+            "on n0002",
         ),
         (
             |it| {
@@ -188,7 +184,10 @@ fn no_second_directory_stands_in_for_the_first() {
 #[test]
 fn known_data_that_has_gone_while_its_service_was_down_is_not_created_again() {
     let mut disks = with_data();
-    disks.data.get_or_insert_default().note("/data", None, None);
+    disks
+        .data
+        .get_or_insert_default()
+        .note("/data", None, None, true);
     disks.settle();
     disks
         .cluster
@@ -201,10 +200,11 @@ fn known_data_that_has_gone_while_its_service_was_down_is_not_created_again() {
     });
     disks.settle();
     let reason = disks.cluster.pending_reason();
-    assert!(reason.contains("`mkdir -p /data`"), "{reason}");
-    disks.set(2, "/data", PathState::Present);
-    disks.settle();
+    assert!(reason.contains("`skep service accept-data db`"), "{reason}");
     assert_eq!(disks.created.len(), 1);
+    disks.cluster.accept_data("db");
+    disks.settle();
+    assert_eq!(disks.created.len(), 2);
     assert_eq!(disks.cluster.tasks_on("db", 2), 1);
 }
 
@@ -249,4 +249,30 @@ fn tasks_spread_where_each_node_has_the_path_or_gets_its_own() {
     for name in ["web", "logs", "cache"] {
         assert_eq!(disks.cluster.per_node(name), [1; 3], "{name}");
     }
+}
+
+#[test]
+fn a_directory_on_a_removed_node_is_made_anew_only_on_request() {
+    let mut disks = with_data();
+    disks.cluster.set_liveness(2, NodeLiveness::Down);
+    disks.settle();
+    disks
+        .cluster
+        .apply(vec![Change::RemoveNode("n0002".into())]);
+    disks.settle();
+    assert_eq!(disks.cluster.running("db"), 0);
+    disks.cluster.accept_data("db");
+    disks.settle();
+    assert_eq!(disks.cluster.running("db"), 1);
+}
+
+#[test]
+fn the_owners_scratch_directory_is_made_again_after_a_boot() {
+    let mut disks = Disks::new();
+    disks.set(2, "/tmp/transcode", PathState::Present);
+    disks.create("films", &["/tmp/transcode"], |_| {});
+    disks.settle();
+    disks.set(2, "/tmp/transcode", missing(false));
+    disks.settle();
+    assert_eq!(disks.created, [(2, "/tmp/transcode".into())]);
 }

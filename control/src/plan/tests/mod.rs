@@ -10,7 +10,7 @@ mod host_paths;
 mod jobs;
 mod node_availability;
 mod properties;
-mod release_warnings;
+mod release_points;
 mod reload;
 mod rollout;
 mod schedule;
@@ -280,6 +280,12 @@ impl TestCluster {
         change(&mut storage);
         self.liveness
             .note_storage(&NodeId(format!("n{number:04}")), Some(storage.into()));
+    }
+
+    fn accept_data(&mut self, name: &str) {
+        let acceptance = accept_data(self.input(), self.service(name)).unwrap();
+        assert!(!acceptance.sentences.is_empty());
+        self.apply(acceptance.changes);
     }
 
     fn set_image(&mut self, name: &str, image: &str) {

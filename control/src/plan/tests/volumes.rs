@@ -39,10 +39,8 @@ fn inventory(created: WallTime) -> Option<VolumeInventory> {
     Some([("data".into(), VolumeFacts::new(&Labels::new(), created))].into())
 }
 
-fn make_sticky(cluster: &mut TestCluster) {
-    let mut swarm = cluster.state.cluster().unwrap().clone();
-    swarm.spec.labels.insert(STICKY_LABEL.into(), "true".into());
-    cluster.apply(vec![Change::PutCluster(Box::new(swarm))]);
+fn make_disposable(spec: &mut ServiceSpec) {
+    spec.labels.insert(STICKY_LABEL.into(), "false".into());
 }
 
 #[test]
@@ -90,6 +88,7 @@ fn a_task_stays_on_the_node_that_has_its_volume() {
 #[test]
 fn a_failover_shows_until_the_other_copy_is_removed() {
     let mut cluster = cluster_with("data");
+    cluster.update("db", make_disposable);
     cluster.set_liveness(1, NodeLiveness::Down);
     cluster.settle();
     assert_eq!(
@@ -117,7 +116,7 @@ fn a_failover_shows_until_the_other_copy_is_removed() {
 fn a_sticky_task_does_not_start_on_an_empty_volume_while_another_node_has_an_imported_one() {
     for keeps_former_volume in [false, true] {
         let mut cluster = cluster_with("former");
-        make_sticky(&mut cluster);
+
         cluster.set_storage(3, |storage| storage.volumes = inventory(WallTime(1)));
         cluster.update("db", |spec| {
             if !keeps_former_volume {
@@ -135,32 +134,143 @@ fn a_sticky_task_does_not_start_on_an_empty_volume_while_another_node_has_an_imp
 }
 
 #[test]
-fn in_a_sticky_swarm_a_task_waits_until_it_opts_out_or_its_node_is_removed() {
-    let ways_out: [fn(&mut TestCluster); 2] = [
-        |it| {
-            it.update("db", |spec| {
-                drop(spec.labels.insert(STICKY_LABEL.into(), "false".into()))
-            })
-        },
-        |it| it.apply(vec![Change::RemoveNode("n0001".into())]),
+fn a_task_waits_for_its_node_and_after_the_removal_for_its_data() {
+    let restore: fn(&mut TestCluster) = |cluster| {
+        cluster.set_storage(3, |storage| storage.volumes = inventory(WallTime(1)));
+    };
+    let ways_out = [
+        restore,
+        |cluster| cluster.update("db", make_disposable),
+        |cluster| cluster.accept_data("db"),
     ];
-    for way_out in ways_out {
+    for (number, way_out) in ways_out.into_iter().enumerate() {
         let mut cluster = cluster_with("data");
-        make_sticky(&mut cluster);
         cluster.set_liveness(1, NodeLiveness::Down);
-        cluster.set_storage(3, |it| it.volumes = inventory(WallTime(1)));
         cluster.run_a_minute();
-        assert_eq!(cluster.tasks_on("db", 1), 1);
+        assert_eq!(
+            [1, 2, 3].map(|number| cluster.tasks_on("db", number)),
+            [1, 0, 0]
+        );
+
+        cluster.apply(vec![Change::RemoveNode("n0001".into())]);
+        cluster.update("db", |spec| spec.task_template.force_update += 1);
+        cluster.run_a_minute();
+        assert_eq!(cluster.running("db"), 0);
+        let reason = cluster.unplaced().concat();
+        assert!(reason.contains("`skep service accept-data db`"), "{reason}");
+
         way_out(&mut cluster);
         cluster.run_a_minute();
-        assert_eq!(cluster.tasks_on("db", 3), 1, "the restored copy is chosen");
-        assert!(warnings(&cluster, "db").contains("an older copy"));
+        assert_eq!(cluster.running("db"), 1);
+        match number {
+            0 => assert_eq!(cluster.tasks_on("db", 3), 1),
+            1 => assert!(warnings(&cluster, "db").contains("an empty copy")),
+            _ => assert_eq!(warnings(&cluster, "db"), ""),
+        }
+    }
+}
+
+#[test]
+fn a_task_that_may_have_started_on_an_older_copy_is_replaced_and_no_update_accepts_that() {
+    let mut cluster = cluster_with("data");
+    let older = identity::DataIdentity::new(1);
+    let report = |cluster: &mut TestCluster, identity: identity::DataIdentity| {
+        let mut data = data_report::DataReport::default();
+        data.note("data", Some(identity.clone()), Some(identity), false);
+        cluster.set_storage(1, |storage| storage.data = Some(data));
+        cluster.settle();
+    };
+    let has_mismatch = |cluster: &TestCluster| {
+        let copies = crate::volumes::known::copies_of(&cluster.state, cluster.live("db")[0]);
+        copies["data"].mismatch.is_some()
+    };
+    report(&mut cluster, older.clone().marked(7));
+    let first = cluster.live("db")[0].id.clone();
+    report(&mut cluster, older);
+    assert_ne!(cluster.live("db")[0].id, first);
+
+    cluster.update("db", |spec| spec.task_template.force_update += 1);
+    cluster.run_a_minute();
+    assert!(has_mismatch(&cluster));
+    cluster.accept_data("db");
+    cluster.settle();
+    assert!(!has_mismatch(&cluster));
+}
+
+#[test]
+fn tasks_run_only_where_their_external_volume_is() {
+    let mut cluster = TestCluster::new(3);
+    for number in [1, 3] {
+        cluster.set_storage(number, |storage| {
+            storage.volumes = Some(VolumeInventory::new())
+        });
+    }
+    cluster.set_storage(2, |storage| storage.volumes = inventory(WallTime(1)));
+    let external = |spec: &mut ServiceSpec| {
+        spec.labels
+            .insert(EXTERNAL_VOLUMES_LABEL.into(), "data".into());
+        mount(spec, "data");
+    };
+    cluster.create("app", 2, external);
+    cluster.create("agent", 1, |spec| {
+        external(spec);
+        global(spec);
+    });
+    cluster.create("pinned", 1, |spec| {
+        external(spec);
+        pin(spec, 3);
+    });
+    cluster.settle();
+    let tasks = |name| [1, 2, 3].map(|number| cluster.tasks_on(name, number));
+    assert_eq!(
+        ["app", "agent", "pinned"].map(tasks),
+        [[0, 2, 0], [0, 1, 0], [0, 0, 0]]
+    );
+}
+
+#[test]
+fn the_only_writer_of_a_share_waits_for_its_node_unless_it_is_fenced() {
+    for managers in [1, 3] {
+        let mut cluster = TestCluster::new(4);
+        for number in 1..=4 {
+            cluster.update_node(number, |node| {
+                node.raft_id = (number <= managers).then_some(number as u64)
+            });
+        }
+        cluster.create("db", 1, |spec| {
+            mount(spec, "share");
+            let driver = Driver {
+                name: "local".into(),
+                options: [("type".into(), "nfs".into())].into(),
+            };
+            let options = &mut spec.task_template.container_spec.mounts[0].volume_options;
+            options.get_or_insert_default().driver_config = Some(driver);
+        });
+        cluster.settle();
+        let task = cluster.live("db")[0].clone();
+        assert_eq!(cluster.input().is_fenced(&task), managers == 3);
+        let home = (1..=4)
+            .find(|number| cluster.tasks_on("db", *number) == 1)
+            .unwrap();
+
+        cluster.set_liveness(home, NodeLiveness::Down);
+        cluster.run_a_minute();
+        assert_eq!(cluster.tasks_on("db", home), 1);
+        cluster.run_a_minute();
+        cluster.run_a_minute();
+        assert_eq!(cluster.tasks_on("db", home), usize::from(managers == 1));
     }
 }
 
 #[test]
 fn services_that_share_volumes_start_and_fail_over_together() {
     let mut cluster = TestCluster::new(4);
+    let mut swarm = cluster.state.cluster().unwrap().clone();
+    swarm
+        .spec
+        .labels
+        .insert(STICKY_LABEL.into(), "false".into());
+    cluster.apply(vec![Change::PutCluster(Box::new(swarm))]);
     cluster.create("a", 1, |spec| mount(spec, "one"));
     cluster.create("b", 1, |spec| mount(spec, "two"));
     cluster.create("c", 1, |spec| {
@@ -182,7 +292,7 @@ fn services_that_share_volumes_start_and_fail_over_together() {
 #[test]
 fn services_that_are_pinned_apart_get_a_copy_each() {
     let mut cluster = TestCluster::new(2);
-    make_sticky(&mut cluster);
+
     for (name, number) in [("a", 1), ("b", 2)] {
         cluster.create(name, 1, |spec| {
             mount(spec, "data");
@@ -197,7 +307,7 @@ fn services_that_are_pinned_apart_get_a_copy_each() {
 }
 
 #[test]
-fn a_volume_that_its_node_has_lost_shows_until_the_task_is_replaced() {
+fn a_volume_that_its_node_has_lost_shows_until_the_owner_accepts_that() {
     let mut cluster = cluster_with("data");
     for (created, is_lost) in [
         (WallTime(7), false),
@@ -210,6 +320,8 @@ fn a_volume_that_its_node_has_lost_shows_until_the_task_is_replaced() {
     }
     cluster.set_image("db", "two");
     cluster.run_a_minute();
+    assert_ne!(warnings(&cluster, "db"), "");
+    cluster.accept_data("db");
     assert_eq!(warnings(&cluster, "db"), "");
     // It is pruned while the service has no task.
     for (replicas, volumes) in [
@@ -283,7 +395,7 @@ fn the_first_replicas_of_a_compose_service_share_one_new_volume() {
 fn a_task_waits_for_a_known_volume_unless_that_was_removed_on_request() {
     for is_requested in [false, true] {
         let mut cluster = cluster_with("data");
-        make_sticky(&mut cluster);
+
         let mut data = data_report::DataReport::default();
         let report = |cluster: &mut TestCluster, volumes, data: &data_report::DataReport| {
             cluster.set_storage(1, |storage| {
@@ -292,7 +404,7 @@ fn a_task_waits_for_a_known_volume_unless_that_was_removed_on_request() {
             });
             cluster.settle();
         };
-        data.note("data", None, None);
+        data.note("data", None, None, true);
         report(&mut cluster, inventory(WallTime(1)), &data);
         cluster.apply(vec![Change::RemoveService("db".into())]);
         cluster.settle();

@@ -19,6 +19,7 @@ use super::order::Turn;
 use super::start_timeout::{START_TIMEOUT_ERROR, StartTimer};
 use super::{NodeRecord, Observation, Step, TaskRun, restart};
 use crate::catalog::reload::RenderStatus;
+use skep_model::data_terms::DataTerms;
 use skep_model::*;
 use std::collections::BTreeSet;
 use stop::StopState;
@@ -212,12 +213,19 @@ impl Run {
         // Only a task with a process has to act on another order.
         let has_new_order = stop_order != self.stop_order && self.observed.is_active();
         self.stop_order = stop_order;
+        // The node stores the terms, because it checks them also at a boot without a manager.
+        let terms = DataTerms::of(&assigned.service_labels);
+        let has_new_terms =
+            assigned.is_live() && terms != DataTerms::of(&self.assigned.service_labels);
+        if has_new_terms {
+            terms.write_to(&mut self.assigned.service_labels);
+        }
         let is_stopped = matches!(
             self.assigned.desired,
             TaskState::Shutdown | TaskState::Remove
         );
         if !is_stopped || desired > TaskState::Running {
-            return self.set_desired(desired) || has_new_order;
+            return self.set_desired(desired) || has_new_order || has_new_terms;
         }
         self.assigned.desired = desired;
         self.is_retired = false;

@@ -16,8 +16,8 @@ impl Client {
         self.post_as(&at_socket(socket).append_to(SURVEY_PATH), query)
     }
 
-    pub fn copy_docker_volume(&self, socket: &str, name: &str) -> RequestResult<()> {
-        let query = at_socket(socket).with("name", name);
+    pub fn copy_docker_volume(&self, socket: &str, source: &str, name: &str) -> RequestResult<()> {
+        let query = at_socket(socket).with("source", source).with("name", name);
         self.post(&query.append_to(COPY_VOLUME_PATH), None)
             .map(drop)
     }

@@ -75,6 +75,16 @@ impl Client {
         self.delete(&query.append_to(&node_path(name))).map(drop)
     }
 
+    /// Returns what a takeover by the manager that this client reaches would do.
+    pub fn plan_takeover(&self) -> RequestResult<skep_model::takeover::Takeover> {
+        self.get_as("/skep/v1/swarm/takeover")
+    }
+
+    /// Makes that manager the only one, if no other answers.
+    pub fn lead_alone(&self) -> RequestResult<()> {
+        self.post("/skep/v1/swarm/takeover", None).map(drop)
+    }
+
     /// Removes the workers that are down.
     pub fn prune_nodes(&self) -> RequestResult<PruneResponse> {
         self.request(Method::POST, "/skep/v1/nodes/prune", RequestBody::Empty)?

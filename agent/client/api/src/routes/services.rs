@@ -121,6 +121,13 @@ impl Client {
         Ok(distribution.warning.filter(|text| !text.is_empty()))
     }
 
+    /// Lets a service start on the data that is there now. Returns a sentence for each volume or path
+    /// that it has waited for.
+    pub fn accept_data(&self, name: &str) -> RequestResult<Vec<String>> {
+        let path = format!("/skep/v1{}", service_path(name, "/accept-data"));
+        self.post_as(&path, &())
+    }
+
     pub fn remove_service(&self, name: &str) -> RequestResult<()> {
         self.delete(&service_path(name, "")).map(drop)
     }

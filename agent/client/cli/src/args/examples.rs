@@ -98,7 +98,7 @@ skep node ls
 skep node update --availability drain board2
 skep node promote board2 board3
 skep service create --name web --replicas 3 -p 8080:80 nginx
-skep service create --name zigbee -l skep.devices=/dev/ttyUSB0 -l skep.sticky=true zigbee:1
+skep service create --name zigbee -l skep.devices=/dev/ttyUSB0 zigbee:1
 skep service create -d --name backup --mode replicated-job -l skep.schedule=@daily backup:1
 skep service update --image web:2 --update-order start-first web
 skep service update --label-add skep.autoscale.max=6 --label-add skep.autoscale.cpu=60 web

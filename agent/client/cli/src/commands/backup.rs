@@ -379,7 +379,6 @@ fn restore(inv: &Invocation) -> CliResult {
         force: inv.flags.bool("force"),
         keep_files: inv.flags.bool("keep-files"),
         with_access_keys: inv.flags.bool("with-access-keys"),
-        only_data_of: None,
     };
     let Restored {
         stacks,

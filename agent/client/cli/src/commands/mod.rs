@@ -80,7 +80,7 @@ const GROUPS: &[Group] = &[
     },
     Group {
         name: "fleet",
-        about: "Prepare boards that form a swarm by themselves",
+        about: "Prepare boards that form a swarm by themselves, and take over from a dead one",
         needs_swarm: false,
     },
     Group {
@@ -166,7 +166,12 @@ const MODULES: &[&[Command]] = &[
     bundle::COMMANDS,
     fleet::COMMANDS,
     sites::COMMANDS,
-    &[fleet::clock::COMMAND, status::COMMAND, use_target::COMMAND],
+    &[
+        fleet::clock::COMMAND,
+        fleet::takeover::COMMAND,
+        status::COMMAND,
+        use_target::COMMAND,
+    ],
     access::COMMANDS,
     node::COMMANDS,
     node::control::COMMANDS,

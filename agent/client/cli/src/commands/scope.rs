@@ -48,7 +48,9 @@ const WITHOUT_REMEMBERED: [&str; 7] = [
     "use",
 ];
 /// The commands about a swarm that no Docker daemon can serve, and the groups of only such commands.
-const OWN_COMMANDS: [&str; 13] = [
+const OWN_COMMANDS: [&str; 15] = [
+    "fleet takeover",
+    "service accept-data",
     "backup create",
     "backup restore",
     "backup schedule",

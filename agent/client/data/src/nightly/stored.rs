@@ -16,7 +16,7 @@ use skep_console::text::printable;
 use skep_console::time::Timestamp;
 use skep_console::units::human_size;
 use skep_console::{files, table};
-use skep_model::nightly::{Schedule, is_url, without_credentials};
+use skep_model::nightly::{is_url, without_credentials};
 use skep_types::nightly::{SITE_DESTINATION_VARIABLE, SITE_PASSPHRASES_VARIABLE};
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -43,15 +43,6 @@ pub(crate) struct Stored {
 }
 
 impl Destination {
-    /// Returns the backup with this name at the destination of a fleet's own schedule.
-    pub(crate) fn scheduled(client: &Client, schedule: &Schedule, name: String) -> CliResult<Self> {
-        Ok(Self {
-            files: super::night::open(client, schedule, "")?,
-            location: schedule.location(),
-            name: Some(name),
-        })
-    }
-
     /// Returns `None` if the operand is a backup's file or an extracted directory.
     pub(crate) fn find(operand: &str) -> CliResult<Option<Self>> {
         let named = operand.rsplit_once('#').filter(|(_, name)| {

@@ -33,14 +33,14 @@ use present::Choice;
 use skep_backup::reader::Opened;
 use skep_client::filters::Filters;
 use skep_client::{Client, fleets, host::Host};
-use skep_console::exit::{CliResult, Exit};
+use skep_console::exit::CliResult;
 use skep_console::notices;
 use skep_console::text::printable;
-use skep_control::state::{Application, Backup, State, writes_saved};
+use skep_control::state::{Application, Backup, State};
+use skep_model::STACK_LABEL;
 use skep_model::backup::SavedVolume;
 use skep_model::data_restore::Handover;
-use skep_model::{STACK_LABEL, ServiceSpec};
-use skep_project::PassphraseSource;
+
 use skep_types::backup::Replacement;
 use skep_types::node::Node;
 use skep_types::service::Service;
@@ -59,8 +59,6 @@ pub struct RestoreOptions {
     /// Files that the nodes have stay in use, also with `force`.
     pub keep_files: bool,
     pub with_access_keys: bool,
-    /// Only the data that these services write returns. The other services keep theirs.
-    pub only_data_of: Option<BTreeSet<String>>,
 }
 
 /// What has become of the backup's services, once its data is in place.
@@ -105,33 +103,6 @@ pub fn run(client: &Client, options: &RestoreOptions) -> CliResult<Restored> {
     let (source, backup) = Source::open(&options.file, || Ok(()))?;
     source.warn_of_lost_owners();
     restore_opened(client, options, nodes, &source, backup, DEPLOY_BYTES_MAX)
-}
-
-/// Returns a project to a backup, with only the data that some of its services write.
-pub(crate) fn with_data_of(
-    client: &Client,
-    source: &Source,
-    backup: Opened,
-    project: &str,
-    services: BTreeSet<String>,
-) -> CliResult {
-    let options = RestoreOptions {
-        file: BackupFile {
-            path: source.path.clone(),
-            operand: source.path.clone(),
-            lists_all: false,
-            passphrase: PassphraseSource::default(),
-            is_quiet: true,
-        },
-        stack: Some(project.to_owned()),
-        force: true,
-        keep_files: false,
-        with_access_keys: false,
-        only_data_of: Some(services),
-    };
-    let nodes = skep_deploy::swarm::nodes(client)?;
-    let restored = restore_opened(client, &options, nodes, source, backup, DEPLOY_BYTES_MAX)?;
-    Exit::from_failures(restored.failures)
 }
 
 fn restore_opened(
@@ -215,11 +186,7 @@ impl<'a> Restore<'a> {
             applications.refuse_existing()?;
         }
         applications.leave_others_data(&mut volumes);
-        if let Some(services) = &self.options.only_data_of {
-            let mut specs: Vec<&ServiceSpec> = applications.specs().collect();
-            specs.retain(|spec| services.contains(&spec.name));
-            volumes.retain(|_, saved| specs.iter().any(|spec| writes_saved(spec, saved)));
-        }
+
         let placement = Placement {
             specs: applications.specs().cloned().collect(),
             backup: self.state,

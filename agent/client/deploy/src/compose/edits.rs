@@ -8,11 +8,13 @@ use super::container::service_key;
 use super::copies::{Edit, copies, find_edits, overlap};
 use super::deployed::DeployedProject;
 use super::scope::Scope;
+use crate::adoption::adopt_in_place;
 use crate::project;
 use skep_bundle::specs::file_body;
 use skep_console::exit::{CliResult, Exit};
 use skep_console::notices;
 use skep_model::project::MountEdit;
+use skep_model::replication::ADOPT_LABEL;
 use skep_model::{FileKind, ServiceSpec, is_one_off};
 use skep_types::service::Service;
 use skep_types::stack::Operate;
@@ -36,6 +38,13 @@ impl Compose<'_> {
         services: &[&Service],
         starting: &[&Service],
     ) -> CliResult<SentEdits<'a>> {
+        let is_adopter = |service: &&Service| service.spec.labels.contains_key(ADOPT_LABEL);
+        if let Some(files) = &scope.files
+            && starting.iter().any(is_adopter)
+        {
+            // It refuses an edit in a directory that no container mounts any more.
+            adopt_in_place(self.client, &mut files.clone(), &scope.name)?;
+        }
         if services.iter().all(|service| copies(service).count() == 0) {
             return Ok(SentEdits::default());
         }

@@ -9,7 +9,7 @@ use crate::project::check_before_start;
 use skep_console::exit::{CliResult, Exit};
 use skep_console::notices;
 use skep_model::project::{StopSignal, Verb};
-use skep_model::{is_one_off, restarts_with};
+use skep_model::{is_one_off, restarts_with, runs_once};
 use skep_types::service::Service;
 use skep_types::state::RunState;
 
@@ -69,6 +69,34 @@ impl Compose<'_> {
         let started = self.operate(&scope.name, Verb::Start, &request, options);
         edits.confirm(self, &scope.name, started)?;
         self.check_none_is_paused(&scope.name, &wanted)
+    }
+
+    /// Lets the `named` services, or all, start on the data that is there now, and waits until they have.
+    pub fn accept_data(&self, named: &[String], options: WaitOptions) -> CliResult {
+        if self.is_dry_run {
+            return Err(Exit::failure(
+                "accept-data has no dry run: \"skep status\" shows what the services wait for",
+            ));
+        }
+        let (scope, deployed) = self.open_to_change(named)?;
+        let mut services = deployed.in_scope(&scope);
+        let mut has_waited = false;
+        for service in &services {
+            has_waited |= crate::service::accept_data(self.client, &service.spec.name)?;
+        }
+        if !has_waited {
+            notices::note(format!("No such service of {} waits for data.", scope.name));
+            return Ok(());
+        }
+        // What the owner has stopped stays stopped, and a step that has completed does not run again.
+        services.retain(|service| {
+            !service.spec.is_stopped()
+                && !runs_once(&service.spec.labels, &service.spec.task_template)
+        });
+        if services.is_empty() {
+            return Ok(());
+        }
+        self.operate_on(&scope.name, Verb::Start, &services, options)
     }
 
     /// Docker may have taken a service's data over while the service was stopped.

@@ -74,6 +74,7 @@ pub use watch::{Exec, WatchOptions};
 
 use crate::sources::ComputerOptions;
 use skep_client::Client;
+use skep_console::exit::CliResult;
 use skep_console::notices;
 
 /// A project, the fleet that runs it, and the settings that apply to every verb.
@@ -108,4 +109,16 @@ impl Compose<'_> {
             self.client.host()
         ));
     }
+}
+
+/// Returns the ID of a running container of a project's service.
+pub(crate) fn running_container(
+    client: &Client,
+    project: &str,
+    key: &str,
+) -> CliResult<Option<String>> {
+    let containers = deployed::DeployedProject::read(client, project)?.running_containers(key);
+    Ok(containers
+        .first()
+        .map(|container| container.id().to_owned()))
 }

@@ -47,7 +47,11 @@ impl Compose<'_> {
         };
         let latest = check.latest().map_err(explain)?;
         let difference = check.compare(latest, Depth::Manifest).map_err(explain)?;
-        if difference.is_other_image {
+        if let Some(drawback) = difference.drawback {
+            self.say(&format!(
+                "{services}: {image} is not updated, because {drawback}"
+            ));
+        } else if difference.is_other_image {
             for key in keys {
                 notices::result(&format!(
                     "{key}: {image} has a newer image: {} -> {}",

@@ -20,6 +20,7 @@ pub use from_docker::check_before_start;
 pub use target::Target;
 pub(crate) use target::node_platforms;
 
+use crate::homes;
 use crate::look::if_supported;
 use crate::names::{full_name, with_dependencies};
 use crate::project_files;
@@ -448,35 +449,35 @@ fn kept_services(
 
 /// Returns the project's files that travel, and rewrites their mounts.
 fn pack(project: &mut Project, target: &Target, options: &Options) -> CliResult<ProjectImages> {
-    let containers = target
-        .services
-        .iter()
-        .map(|service| &service.spec.task_template.container_spec);
-    let mut mounts = containers.flat_map(|container| &container.mounts);
-    let is_bound_in_place = mounts.any(|mount| {
-        mount.kind == "bind" && std::path::Path::new(&mount.source).starts_with(&project.dir)
-    });
-    // After `down`, only the swarm's record shows where the data is.
-    let was_bound_in_place = || -> CliResult<bool> {
+    let client = &target.client;
+    // `skep up` sends the files also from the node itself, unless their data is already in use there.
+    let sends_files =
+        options.origin == BundleOrigin::Project && !is_bound_in_place(project, target)?;
+    if sends_files && target.services.is_empty() {
+        project_files::warn_of_copies_on_the_node(client, project)?;
+    }
+    if sends_files {
+        let homes = homes::keep(client, project, &target.stack)?;
+        return skep_project::files::carry_except(project, &homes);
+    }
+    Ok(project_files::prepare_deploy(client, project, &target.stack, None)?.unwrap_or_default())
+}
+
+fn is_bound_in_place(project: &Project, target: &Target) -> CliResult<bool> {
+    let is_inside = |path: &str| std::path::Path::new(path).starts_with(&project.dir);
+    if target.services.is_empty() {
+        // After `down`, only the swarm's record shows where the data is.
         let places = if_supported(target.client.data_places())?.unwrap_or_default();
         let mut own = places
             .paths
             .iter()
             .filter(|place| place.stack == target.stack);
-        Ok(own.any(|place| std::path::Path::new(&place.path).starts_with(&project.dir)))
-    };
-    // `skep up` sends the files also from the node itself, unless their data is already in use there.
-    if options.origin == BundleOrigin::Project
-        && !is_bound_in_place
-        && !(target.services.is_empty() && was_bound_in_place()?)
-    {
-        if target.services.is_empty() {
-            project_files::warn_of_copies_on_the_node(&target.client, project)?;
-        }
-        return skep_project::files::carry(project, &[]);
+        return Ok(own.any(|place| is_inside(&place.path)));
     }
-    Ok(
-        project_files::prepare_deploy(&target.client, project, &target.stack, None)?
-            .unwrap_or_default(),
-    )
+    let containers = target
+        .services
+        .iter()
+        .map(|service| &service.spec.task_template.container_spec);
+    let mut mounts = containers.flat_map(|container| &container.mounts);
+    Ok(mounts.any(|mount| mount.kind == "bind" && is_inside(&mount.source)))
 }

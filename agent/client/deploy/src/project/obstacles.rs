@@ -7,8 +7,8 @@ use skep_console::text::printable;
 #[derive(Default)]
 pub(super) struct Obstacles {
     lasting: Vec<String>,
-    /// Those that end with `docker compose down`, which is a step of every move.
-    until_down: Vec<String>,
+    /// Those that end with `docker compose stop`, which is a step of every move.
+    until_stop: Vec<String>,
 }
 
 impl Obstacles {
@@ -16,8 +16,8 @@ impl Obstacles {
         self.lasting.extend(text.lines().map(printable));
     }
 
-    pub(super) fn add_until_down(&mut self, text: &str) {
-        self.until_down.push(printable(text));
+    pub(super) fn add_until_stop(&mut self, text: &str) {
+        self.until_stop.push(printable(text));
     }
 
     pub(super) fn add_failure(&mut self, checked: CliResult) {
@@ -26,18 +26,18 @@ impl Obstacles {
         }
     }
 
-    pub(super) fn awaits_down(&self) -> bool {
-        !self.until_down.is_empty()
+    pub(super) fn awaits_stop(&self) -> bool {
+        !self.until_stop.is_empty()
     }
 
     /// Fails with all obstacles, if there are any.
     pub(super) fn refuse(&self) -> CliResult {
-        Exit::from_failures([self.until_down.as_slice(), &self.lasting].concat())
+        Exit::from_failures([self.until_stop.as_slice(), &self.lasting].concat())
     }
 
-    /// Ends a dry run. It fails only if the deploy would fail after `docker compose down` too.
+    /// Ends a dry run. It fails only if the deploy would fail after `docker compose stop` too.
     pub(super) fn report(self) -> CliResult {
-        for text in &self.until_down {
+        for text in &self.until_stop {
             notices::note(format!("Before the deploy: {text}"));
         }
         if self.lasting.is_empty() {

@@ -8,4 +8,4 @@ mod update;
 
 pub use convergence::{Request, WaitOptions, wait, wait_for};
 pub use document::SpecDocument;
-pub use update::{Update, replicas_mut, restart, roll_back, scale, start, stop};
+pub use update::{Update, accept_data, replicas_mut, restart, roll_back, scale, start, stop};

@@ -81,6 +81,15 @@ pub fn start(client: &Client, name: &str) -> CliResult {
     }
 }
 
+/// Lets a service start on the data that is there now, and says what that gives up. Returns false if it
+/// has waited for none.
+pub fn accept_data(client: &Client, name: &str) -> CliResult<bool> {
+    let sentences = client.accept_data(name)?;
+    let has_waited = !sentences.is_empty();
+    sentences.into_iter().for_each(notices::note);
+    Ok(has_waited)
+}
+
 pub fn roll_back(client: &Client, name: &str) -> CliResult {
     let options = UpdateServiceOptions {
         rolls_back: true,

@@ -29,7 +29,7 @@ fn owner() -> Owner {
 /// Returns a new board whose Docker has all that the project needs, with these `changes`.
 fn board(changes: &Value) -> Node {
     let mut survey = json!({
-        "Volumes": [{"Name": "shop_data", "Bytes": 2000}],
+        "Volumes": [{"Name": "shop_data", "Source": "shop_data", "Bytes": 2000}],
         "Images": [IMAGE],
         "Networks": [{"Name": "proxy", "Driver": "bridge", "Internal": true}],
     });
@@ -119,7 +119,7 @@ fn the_project_running_in_docker_fails_the_deploy_but_not_its_dry_run() {
     owner.deploy(&node.client()).unwrap();
     owner.is_dry_run = false;
     let refusal = owner.deploy(&node.client()).unwrap_err().message;
-    assert!(refusal.contains("docker compose down"), "{refusal}");
+    assert!(refusal.contains("docker compose stop"), "{refusal}");
 }
 
 #[test]

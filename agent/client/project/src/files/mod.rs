@@ -47,30 +47,36 @@ const NAME_CHARS_MAX: usize = 64;
 /// Rewrites the project's mounts, says what travels and what does not, and returns the content.
 /// `own_files` are the command's inputs and outputs, which are not packed.
 pub fn carry(project: &mut Project, own_files: &[&str]) -> CliResult<ProjectImages> {
-    pack_mounts(project, own_files, false)
+    pack_mounts(project, own_files, &BTreeSet::new(), false)
+}
+
+/// Like [`carry`], but the mounts of the `homes`, which are directories of a node, stay as they are.
+pub fn carry_except(project: &mut Project, homes: &BTreeSet<String>) -> CliResult<ProjectImages> {
+    pack_mounts(project, &[], homes, false)
+}
+
+/// Returns the regular files below a `directory` of the project that a deploy would pack, each by its path
+/// in that directory.
+pub fn packable_files(project: &Project, directory: &Path) -> CliResult<Vec<PathBuf>> {
+    let root = fs::canonicalize(&project.dir)?;
+    let mut packer = new_packer(&root, project, &[])?;
+    packer.mounted.insert(root.join(directory), true);
+    Ok(packer.list(directory)?.regular_files())
 }
 
 /// Like [`carry`], but says nothing, for a command that compares the files with those of a deploy.
 pub fn carry_quietly(project: &mut Project) -> CliResult<ProjectImages> {
-    pack_mounts(project, &[], true)
+    pack_mounts(project, &[], &BTreeSet::new(), true)
 }
 
 fn pack_mounts(
     project: &mut Project,
     own_files: &[&str],
+    homes: &BTreeSet<String>,
     is_quiet: bool,
 ) -> CliResult<ProjectImages> {
     let root = fs::canonicalize(&project.dir)?;
-    let mut packer = Packer::new(&root, KnownPassphrases::find(&root, own_files));
-    let builds = project.loaded.builds().values();
-    let contexts = builds.filter_map(|build| fs::canonicalize(&build.context).ok());
-    for dir in contexts.chain([root.clone()]).collect::<BTreeSet<_>>() {
-        if dir.starts_with(&root) && dir.is_dir() {
-            let file = dir.join(".dockerignore");
-            packer.ignores.push(DockerIgnore::read(&dir, &file)?);
-        }
-    }
-    mark_private(&mut packer, project, own_files);
+    let mut packer = new_packer(&root, project, own_files)?;
     let is_replicated = replicates(project);
     let stack = &mut project.loaded.stack;
     bind_volumes(stack, &project.dir);
@@ -81,7 +87,8 @@ fn pack_mounts(
         .values_mut()
         .flat_map(|service| &mut service.volumes.0);
     let is_file = |path: &str| is_ordinary_path(path) || is_windows_path(path);
-    for mount in all.filter(|mount| mount.kind == "bind" && is_file(&mount.source)) {
+    let binds = all.filter(|mount| mount.kind == "bind" && is_file(&mount.source));
+    for mount in binds.filter(|mount| !homes.contains(&mount.source)) {
         match locate(mount, &root, &project.dir) {
             Ok(path) => mounts.push((path, mount)),
             Err(reason) => leave_on_node(mount, &reason, &project.dir, &mut packer)?,
@@ -138,6 +145,20 @@ fn pack_mounts(
         mount.set_project(volume, ProjectMount::new(&text, image, is_immutable(&path)));
     }
     Ok(images)
+}
+
+fn new_packer<'a>(root: &'a Path, project: &Project, own_files: &[&str]) -> CliResult<Packer<'a>> {
+    let mut packer = Packer::new(root, KnownPassphrases::find(root, own_files));
+    let builds = project.loaded.builds().values();
+    let contexts = builds.filter_map(|build| fs::canonicalize(&build.context).ok());
+    for dir in contexts.chain([root.to_owned()]).collect::<BTreeSet<_>>() {
+        if dir.starts_with(root) && dir.is_dir() {
+            let file = dir.join(".dockerignore");
+            packer.ignores.push(DockerIgnore::read(&dir, &file)?);
+        }
+    }
+    mark_private(&mut packer, project, own_files);
+    Ok(packer)
 }
 
 fn mark_private(packer: &mut Packer<'_>, project: &Project, own_files: &[&str]) {

@@ -252,6 +252,17 @@ pub(crate) fn is_env_name(name: &str) -> bool {
 }
 
 impl Listing {
+    /// Returns the path of each in the mount, which is empty if the mount is of one file.
+    pub(super) fn regular_files(&self) -> Vec<PathBuf> {
+        let files = self
+            .entries
+            .iter()
+            .filter(|(_, (_, metadata))| metadata.is_file());
+        files
+            .map(|(name, _)| name.trim_prefix(PROJECT_CONTENT).to_owned())
+            .collect()
+    }
+
     /// Returns `None` if not even a directory was listed.
     pub(super) fn to_tar(&self) -> CliResult<Option<Vec<u8>>> {
         let mut bytes = Vec::new();

@@ -74,6 +74,8 @@ pub(super) static ROWS: &[Row] = rows! {
         GET "/swarm/unlockkey" Admin Full "Show the unlock key";
         GET "/skep/v1/swarm/join-tokens/{role}" Admin Full "Show what is left of a token's limits";
         GET "/skep/v1/swarm/backup" Admin Full "Download a backup" internal;
+        GET "/skep/v1/swarm/takeover" Admin Full "Say what a takeover by this manager would do" internal;
+        POST "/skep/v1/swarm/takeover" Admin Full "Make this manager the only one" internal;
         GET "/skep/v1/swarm/backup/images" Admin Full "List the images that a backup needs" internal;
         POST "/skep/v1/swarm/backup/images" Admin Full "Fetch one of them to this manager" internal;
         POST "/skep/v1/swarm/backup/archive" Admin Full "Download a backup's images" internal;
@@ -165,6 +167,7 @@ pub(super) static ROWS: &[Row] = rows! {
         GET "/tasks/{id}" Reader Read "Inspect a task";
         GET "/tasks/{id}/logs" Operator Full "Stream a task's log";
         GET "/skep/v1/services/{id}/logs" Operator Full "List the sources of a service's logs" internal;
+        POST "/skep/v1/services/{id}/accept-data" Admin Full "Let a service start on the data that is there now" internal;
         GET "/skep/v1/tasks/{id}/logs" Operator Full "List the source of a task's log" internal;
         GET "/skep/v1/containers/{id}/logs" Operator Full "Stream one such source" internal;
         GET "/skep/v1/places/{id}" Reader Full "Find the node of a task or container" internal;

@@ -4,7 +4,7 @@ use super::read_state;
 use crate::http::filters::Filters;
 use crate::http::request::Call;
 use crate::http::response::{self, Reply, empty};
-use crate::http::router::Router;
+use crate::http::router::{RouteTarget, Router};
 use hyper::StatusCode;
 use skep_backend::{SwarmRequests, SwarmView};
 use skep_base::error::{Error, Result};
@@ -21,6 +21,10 @@ pub(super) fn routes<B: SwarmRequests>(router: &mut Router<B>) {
     router.delete("/nodes/{id}", remove);
     router.post("/nodes/{id}/update", update);
     router.post("/skep/v1/nodes/prune", prune);
+    router.with_target(RouteTarget::Local, |router| {
+        router.get("/skep/v1/swarm/takeover", plan_takeover);
+        router.post("/skep/v1/swarm/takeover", lead_alone);
+    });
 }
 
 /// A node with its observed status.
@@ -76,6 +80,16 @@ async fn remove<B: SwarmRequests>(call: Call<B>) -> Result<Reply> {
         force: call.query.flag("force"),
     };
     call.node.request(request).await?;
+    Ok(empty(StatusCode::OK))
+}
+
+async fn plan_takeover<B: SwarmView>(call: Call<B>) -> Result<Reply> {
+    let takeover = call.node.view(|view| view.takeover()).await?;
+    Ok(response::json(&takeover))
+}
+
+async fn lead_alone<B: SwarmRequests>(call: Call<B>) -> Result<Reply> {
+    call.node.request(Request::LeadAlone).await?;
     Ok(empty(StatusCode::OK))
 }
 

@@ -25,6 +25,7 @@ pub(super) fn routes<B: SwarmRequests>(router: &mut Router<B>) {
     router.get("/services/{id}", inspect);
     router.delete("/services/{id}", remove);
     router.post("/services/{id}/update", update);
+    router.post("/skep/v1/services/{id}/accept-data", accept_data);
 }
 
 async fn list<B: SwarmView>(call: Call<B>) -> Result<Reply> {
@@ -159,6 +160,17 @@ async fn inspect<B: SwarmView>(call: Call<B>) -> Result<Reply> {
         service.spec = insert_defaults(&service.spec);
     }
     Ok(response::json(&service_body(&service)))
+}
+
+/// Answers with a sentence about each volume or path for which the service has waited.
+async fn accept_data<B: SwarmRequests>(call: Call<B>) -> Result<Reply> {
+    let service = call.param("id").to_owned();
+    match call.node.request(Request::AcceptData { service }).await? {
+        RequestReply::Service { warnings, .. } => Ok(response::json(&warnings)),
+        other => Err(Error::internal(format!(
+            "unexpected response to accept-data: {other:?}"
+        ))),
+    }
 }
 
 async fn remove<B: SwarmRequests>(call: Call<B>) -> Result<Reply> {

@@ -38,6 +38,7 @@ async fn list_places<B: SwarmView>(call: Call<B>) -> Result<Reply> {
             });
         Ok(DataPlaces {
             paths: view.data_paths(),
+            left_paths: view.left_paths(),
             points: points.collect(),
         })
     });

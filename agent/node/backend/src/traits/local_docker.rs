@@ -9,7 +9,7 @@ use std::io::Read;
 pub trait LocalDocker: Handle {
     fn survey_docker(&self, socket: &str, query: DockerQuery) -> later!(Result<DockerSurvey>);
     /// Creates a volume from a copy of Docker's. Fails if it exists, or if a container uses Docker's.
-    fn copy_docker_volume(&self, socket: &str, name: &str) -> later!(Result<()>);
+    fn copy_docker_volume(&self, socket: &str, source: &str, name: &str) -> later!(Result<()>);
     /// Returns what `docker save` writes. Reading it blocks.
     fn save_docker_image(&self, socket: &str, name: &str) -> later!(Result<Box<dyn Read + Send>>);
 }

@@ -29,11 +29,12 @@ impl skep_backend::LocalDocker for Node {
         unblock(move || docker.survey(&executor, &query)).await
     }
 
-    async fn copy_docker_volume(&self, socket: &str, name: &str) -> Result<()> {
+    async fn copy_docker_volume(&self, socket: &str, source: &str, name: &str) -> Result<()> {
         let docker = find(socket).await?;
         let executor = self.executor().clone();
         let name = name.to_owned();
-        unblock(move || docker.copy_volume(&executor, &name)).await
+        let source = source.to_owned();
+        unblock(move || docker.copy_volume(&executor, &source, &name)).await
     }
 
     async fn save_docker_image(&self, socket: &str, name: &str) -> Result<Box<dyn Read + Send>> {

@@ -24,6 +24,7 @@ use skep_control::discovery::Routes;
 use skep_control::engine::{Effects, Engine, Input, KeySource, LogKeys, Request, Ticket};
 use skep_control::worker::{Observation, Step};
 use skep_executor::Executor;
+use skep_model::data_report::DataReport;
 use skep_model::{Event as ModelEvent, Millis, Network};
 use skep_network::Underlay;
 use skep_transport::identity::{GossipKeys, NodeKey};
@@ -216,6 +217,7 @@ impl EngineLoop {
                 let ports = self.executor.exposed_ports(task);
                 Input::Prepared(observation, ports)
             }
+            Observation::Data(report) => Input::Data(DataReport::clone(report)),
             _ => Input::Observed(observation),
         }
     }

@@ -65,6 +65,9 @@ pub(crate) struct Record {
     pub(crate) turn: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) networks: Option<ProjectNetworks>,
+    /// See [`skep_model::data_terms::DataTerms::only_networks`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) only_networks: Option<std::collections::BTreeSet<skep_model::NetworkId>>,
     #[serde(skip_serializing_if = "Hooks::is_empty")]
     pub(crate) hooks: Hooks,
     /// The assignment of `task`, if it has hooks.

@@ -144,7 +144,9 @@ impl Executor {
             self.inner.mounts.volumes.path(title)
         };
         let identities = &self.inner.mounts.volumes.identities;
-        dir.is_dir().then(|| identities.mark(title, &dir))
+        // A container that writes to the directory that was here has the right data, and must run on.
+        let is_in_use = dir.is_dir() && self.replaced_source(&dir).is_none();
+        is_in_use.then(|| identities.mark(title, &dir))
     }
 
     /// Returns a running container and its writable source, at or below `dir`, whose place another

@@ -15,7 +15,7 @@ use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
 use skep_base::threads::BackgroundDrop;
 use skep_images::{Digest, Hold, Image};
-use skep_model::{ContainerCreate, PortConfig, TaskId};
+use skep_model::{AssignmentId, ContainerCreate, PortConfig, TaskId};
 use skep_oci::Capabilities;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -31,6 +31,8 @@ pub(super) struct CreateRequest {
     pub(super) host_ports: Vec<PortConfig>,
     /// The task's secrets and configs.
     pub(super) files: Vec<RenderedFile>,
+    /// Set for a task.
+    pub(super) assignment: Option<AssignmentId>,
     pub(super) kept_volumes: Option<mounts::KeptVolumes>,
     /// It must not get an empty volume in place of one that the node has lost.
     pub(super) needs_its_data: bool,
@@ -38,6 +40,8 @@ pub(super) struct CreateRequest {
     pub(super) fence_timing: Option<skep_model::FenceTiming>,
     /// Set for a task of a Compose project.
     pub(super) networks: Option<ProjectNetworks>,
+    /// See [`Record::only_networks`].
+    pub(super) only_networks: Option<std::collections::BTreeSet<skep_model::NetworkId>>,
     pub(super) hooks: skep_model::Hooks,
     /// See [`Record::hooks_of`].
     pub(super) hooks_of: String,
@@ -48,6 +52,7 @@ pub(super) struct ResolvedRequest {
     /// It lacks the mounts and the files.
     pub(super) record: Record,
     pub(super) image: Digest,
+    pub(super) assignment: Option<AssignmentId>,
     pub(super) layers: Vec<PathBuf>,
     pub(super) files: Vec<RenderedFile>,
     /// They protect the images until the container's record does.
@@ -71,10 +76,12 @@ impl Executor {
             task: None,
             host_ports: Vec::new(),
             files: Vec::new(),
+            assignment: None,
             kept_volumes: None,
             needs_its_data: false,
             fence_timing: None,
             networks: None,
+            only_networks: None,
             hooks: Default::default(),
             hooks_of: String::new(),
         };
@@ -172,6 +179,7 @@ impl Executor {
             is_fenced: request.fence_timing.is_some(),
             fence_timing: request.fence_timing,
             networks: request.networks,
+            only_networks: request.only_networks,
             hooks: request.hooks,
             hooks_of: request.hooks_of,
             ..Record::default()
@@ -179,6 +187,7 @@ impl Executor {
         Ok(ResolvedRequest {
             record,
             image: image.id,
+            assignment: request.assignment,
             layers,
             files: request.files,
             holds,
@@ -191,6 +200,7 @@ impl Executor {
         let ResolvedRequest {
             mut record,
             image,
+            assignment,
             layers,
             files,
             holds: _holds,
@@ -201,10 +211,11 @@ impl Executor {
         self.inner
             .images
             .record_image_use(&image, &record.create.config.labels);
-        record.mounts = self
-            .inner
-            .mounts
-            .create_mounts(record.id.as_str(), &record.create)?;
+        record.mounts = self.inner.mounts.create_mounts(
+            record.id.as_str(),
+            &record.create,
+            assignment.as_ref(),
+        )?;
         let writes = &self.inner.fs.writes;
         let writing = writes.begin(&record.mounts, "a container is being created with it");
         let _writing = smol::future::block_on(writing);
@@ -217,6 +228,8 @@ impl Executor {
         let container = Arc::new(Container::new(dir, record, State::default()));
         container.lock().layers = layers;
         containers.insert(container.clone());
+        let record = container.lock().record.clone();
+        self.note_creation(&record);
         Ok(container)
     }
 

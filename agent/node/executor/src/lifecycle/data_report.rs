@@ -1,15 +1,41 @@
-//! Finds the data that tasks mount, and its disks, for the node's report to the leader. Calls block.
+//! Finds the data that tasks mount, and its disks, for the node's report to the leader, and compares
+//! it with what the leader has recorded. Calls block.
 
 use super::Executor;
 use crate::container::record::Record;
+use skep_base::error::{Error, Result};
 use skep_base::{files::resolve_symlinks, mount_check::Mounts};
-use skep_model::data_report::{DataReport, data_title};
+use skep_control::worker::{Observation, TaskRun};
+use skep_model::Labels;
+use skep_model::data_report::data_title;
+use skep_model::data_terms::{DataTerms, mismatch_remedy};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+/// On which data a prepared task may start.
+#[derive(Clone, Default)]
+pub(super) struct StartOrder {
+    pub(super) terms: DataTerms,
+    /// The name and the labels of its service, for the remedy of a refusal.
+    pub(super) service: String,
+    pub(super) labels: Labels,
+}
+
+impl StartOrder {
+    /// Returns `None` for a task that may start on any data.
+    pub(super) fn of(run: &TaskRun) -> Option<Self> {
+        let terms = DataTerms::of(&run.service_labels);
+        (terms != DataTerms::default()).then(|| Self {
+            terms,
+            service: run.service_name.clone(),
+            labels: run.service_labels.clone(),
+        })
+    }
+}
+
 /// Returns the volumes and the paths in which a task's container has data.
-fn titles(record: &Record) -> impl Iterator<Item = &str> {
+pub(super) fn titles(record: &Record) -> impl Iterator<Item = &str> {
     let mounts = record.create.host.mounts.iter();
     mounts
         .filter(|_| record.task.is_some())
@@ -18,7 +44,7 @@ fn titles(record: &Record) -> impl Iterator<Item = &str> {
 
 impl Executor {
     /// Returns the directory or the file that has the data, if a backup would take it.
-    fn place_of(&self, title: &str) -> Option<PathBuf> {
+    pub(super) fn place_of(&self, title: &str) -> Option<PathBuf> {
         if !title.starts_with('/') {
             let volumes = &self.inner.mounts.volumes;
             let is_plain = volumes.get(title).ok()?.options.is_empty();
@@ -56,9 +82,38 @@ impl Executor {
         }
     }
 
-    /// Waits until the report may have changed, and returns it. Only one task may call it.
-    pub async fn next_data_report(&self) -> DataReport {
-        self.inner.mounts.volumes.identities.next_report().await
+    /// Tells the engine of each change of the report. Never returns, and only one task may call it.
+    pub async fn report_data(&self) {
+        loop {
+            self.inner.mounts.volumes.identities.changed().await;
+            self.send_data_report().await;
+        }
+    }
+
+    /// The report travels with the observations of tasks, so that it keeps its order among them.
+    pub(super) async fn send_data_report(&self) {
+        let report = Box::new(self.inner.mounts.volumes.identities.report());
+        self.inner.observer.observe(Observation::Data(report)).await;
+    }
+
+    /// Fails if a container would start on other data than the leader has recorded. Its data must have
+    /// been noted.
+    pub(super) fn check_identities(&self, record: &Record, order: &StartOrder) -> Result<()> {
+        if order.terms.copies.is_empty() {
+            return Ok(());
+        }
+        let report = self.inner.mounts.volumes.identities.report();
+        for title in titles(record) {
+            let both = order.terms.copies.get(title).zip(report.seen.get(title));
+            if let Some(mismatch) = both.and_then(|(known, seen)| known.mismatch_with(seen)) {
+                return Err(Error::conflict(format!(
+                    "{title} {}: {}",
+                    mismatch.describe(&order.service),
+                    mismatch_remedy(&order.service, &order.labels)
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the mount points of the disks with the volumes or with a task's data, each with whether

@@ -39,8 +39,14 @@ impl Executor {
             .join(name))
     }
 
-    /// Describes Docker's volume, whose files are in `dir`. Returns `None` if it has none.
-    pub fn describe_docker_volume(&self, name: &str, dir: &Path) -> Result<Option<DockerVolume>> {
+    /// Describes Docker's volume `source`, whose files are in `dir`, and whose copy is called `name`. Returns
+    /// `None` if it has no files.
+    pub fn describe_docker_volume(
+        &self,
+        name: &str,
+        source: &str,
+        dir: &Path,
+    ) -> Result<Option<DockerVolume>> {
         let record = self.record_of_copy(name)?;
         let mut entries = fs::read_dir(dir).map_err(|error| disk::io_error("read", dir, &error))?;
         if entries.next().is_none() {
@@ -54,6 +60,7 @@ impl Executor {
         };
         Ok(Some(DockerVolume {
             name: name.to_owned(),
+            source: source.to_owned(),
             path: dir.display().to_string(),
             bytes: tree_size(dir),
             copy,

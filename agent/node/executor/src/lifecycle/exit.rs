@@ -112,6 +112,8 @@ impl Executor {
                 can_report_early,
             )
         };
+        // An exit may fail a release, and the leader must then know what has become of the data.
+        Box::pin(self.review_trials()).await;
         let mut observation = exit_observation(&container, false).filter(|_| !is_restarting);
         if can_report_early && let Some(observation) = observation.take() {
             // Report the exit now, so that the replacement does not wait for the cleanup.

@@ -12,6 +12,7 @@ mod docker_volumes;
 mod exit;
 pub(crate) mod freeze;
 mod hooks;
+mod image_trials;
 mod inspect;
 mod project_files;
 mod remove;
@@ -89,6 +90,9 @@ struct Inner {
     starts: Semaphore,
     steps: StepQueues,
     takeovers: takeover::Takeovers,
+    /// By the tasks that are prepared, and have yet to start.
+    start_orders: Mutex<std::collections::BTreeMap<skep_model::TaskId, data_report::StartOrder>>,
+    trials: image_trials::ImageTrials,
     events: Events,
     observer: Observer,
     images: Images,
@@ -181,6 +185,8 @@ impl Executor {
                 startup_records: Mutex::new(startup_records),
                 starts: Semaphore::new(CONCURRENT_STARTS_MAX),
                 takeovers: takeover::Takeovers::default(),
+                start_orders: Mutex::default(),
+                trials: image_trials::ImageTrials::default(),
                 paths,
                 containers,
                 record_log,

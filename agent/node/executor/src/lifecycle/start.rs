@@ -12,6 +12,7 @@ use crate::network::attach_request;
 use crate::observations::running_observation;
 use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
+use skep_base::mutex::lock;
 use skep_control::worker::Observation;
 use skep_model::{ContainerCreate, WallTime};
 use skep_network::{AttachRequest, LiveContainer, Sandbox};
@@ -91,17 +92,23 @@ impl Executor {
 
     /// Mounts a container's volumes, and opens its log.
     async fn reach_servers(&self, container: &Container, is_new: bool) -> Result<logs::Options> {
+        let task = container.lock().record.task.clone();
+        let order = task.and_then(|task| lock(&self.inner.start_orders).remove(&task));
+        let order = order.unwrap_or_default();
+        if order.terms.needs_unchanged_data {
+            Box::pin(self.check_data_is_unchanged(container, &order)).await?;
+        }
         let updated = self.update_project_volumes(container);
         self.explain(container, "the project's files", updated)
             .await?;
         let executor = self.clone();
         let record = container.lock().record.clone();
         let mounted = skep_base::threads::unblock(move || {
-            let prepared = executor.inner.mounts.prepare_start(&record, is_new);
-            prepared.map(|()| {
-                executor.note_data(&record);
-                record
-            })
+            executor.inner.mounts.prepare_start(&record, is_new)?;
+            executor.note_data(&record);
+            executor.check_identities(&record, &order)?;
+            executor.begin_trial(&record);
+            Ok::<_, Error>(record)
         });
         let record = self.explain(container, "its mounts", mounted).await?;
         let log = self.inner.stdio.log_servers.open(record);

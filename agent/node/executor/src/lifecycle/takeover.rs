@@ -196,6 +196,7 @@ impl Executor {
         let ResolvedRequest {
             mut record,
             image,
+            assignment,
             layers,
             files,
             holds: _holds,
@@ -211,7 +212,10 @@ impl Executor {
         self.inner
             .images
             .record_image_use(&image, &record.create.config.labels);
-        record.mounts = self.inner.mounts.create_mounts(id, &record.create)?;
+        record.mounts = self
+            .inner
+            .mounts
+            .create_mounts(id, &record.create, assignment.as_ref())?;
         if have_same_other_mounts(&record.create, &earlier.create) {
             keep_binds(&mut record, earlier.mounts);
         }

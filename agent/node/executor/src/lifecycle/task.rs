@@ -3,6 +3,7 @@
 
 use super::Executor;
 use super::create::CreateRequest;
+use super::data_report::StartOrder;
 use super::start_check;
 use super::stop::StopOptions;
 use crate::container::{Container, Initiator};
@@ -13,8 +14,10 @@ use crate::secrets::RenderedFile;
 use skep_backend::{ProjectNetworks, RemoveOptions};
 use skep_base::backoff::Backoff;
 use skep_base::error::{Error, Kind, Result};
+use skep_base::mutex::lock;
 use skep_control::template::TaskContext;
 use skep_control::worker::{Observation, Step, TaskRun};
+use skep_model::data_terms::DataTerms;
 use skep_model::{
     ContainerCreate, ContainerId, ContainerOptions, EndpointSpec, HOOKS_OF_LABEL, Hooks, Platform,
     PortConfig, ServiceSpec, TaskId,
@@ -76,6 +79,9 @@ impl Executor {
 
     async fn prepare(&self, mut run: TaskRun) -> Observation {
         let task = run.task.clone();
+        if let Some(order) = StartOrder::of(&run) {
+            lock(&self.inner.start_orders).insert(task.clone(), order);
+        }
         let existing = self.inner.containers.owned_by(&task);
         if let Some(existing) = &existing
             && !self.inner.secrets.has_lost_files(existing)
@@ -250,6 +256,7 @@ impl Executor {
     /// Removes a task's container, unless another task has it too. Retries until it succeeds, because
     /// the engine sends this step only once.
     async fn remove_task(&self, task: TaskId) -> Observation {
+        lock(&self.inner.start_orders).remove(&task);
         if self.release_container(&task).await {
             return Observation::Removed { task };
         }
@@ -375,6 +382,8 @@ fn to_create_request(run: TaskRun, files: Vec<RenderedFile>) -> CreateRequest {
     };
     let create: ContainerCreate = task::container_create(&spec, identity, &run.addresses);
     let platform = ContainerOptions::of(&run.service_labels).platform;
+    let terms = DataTerms::of(&run.service_labels);
+    let may_start_empty = terms.copies.values().any(|copy| copy.may_start_empty);
     CreateRequest {
         name: run.name,
         create,
@@ -383,13 +392,16 @@ fn to_create_request(run: TaskRun, files: Vec<RenderedFile>) -> CreateRequest {
         host_ports,
         files,
         networks,
+        only_networks: terms.only_networks,
         hooks: Hooks::of(&run.service_labels),
         hooks_of: run
             .service_labels
             .get(HOOKS_OF_LABEL)
             .cloned()
             .unwrap_or_default(),
-        needs_its_data: skep_model::needs_its_data(&run.service_labels, run.slot),
+        needs_its_data: skep_model::needs_its_data(&run.service_labels, run.slot)
+            && !may_start_empty,
+        assignment: Some(run.assignment),
         kept_volumes: skep_model::replication::keeps_volumes(&run.service_labels).then_some(
             KeptVolumes {
                 service: run.service,

@@ -51,6 +51,7 @@ impl ContainerMounts {
         for dir in path.ancestors().take_while(|dir| dir.starts_with(parent)) {
             disk::sync_dir(dir).map_err(|e| disk::io_error("sync", dir, &e))?;
         }
+        self.volumes.identities.note_placed(&query.path, &path);
         log::info!("created the directory {}", path.display());
         Ok(PathState::Present)
     }

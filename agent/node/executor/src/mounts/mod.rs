@@ -28,6 +28,8 @@ use api_socket::StableApiSocket;
 use docker_paths::is_same_destination;
 use parse::{MountRequest, missing_source, parse};
 use skep_base::error::{Error, Kind, Result};
+use skep_images::Digest;
+use skep_model::AssignmentId;
 use skep_model::{ContainerCreate, Labels, replication};
 use skep_oci::BindMount;
 use sources::BindSources;
@@ -76,6 +78,7 @@ impl ContainerMounts {
         &self,
         container: &str,
         create: &ContainerCreate,
+        assignment: Option<&AssignmentId>,
     ) -> Result<Vec<MountRecord>> {
         let mut mounts = Vec::new();
         let mut requests = parse(create)?;
@@ -99,7 +102,7 @@ impl ContainerMounts {
             // A `--volumes-from` mount replaces an image volume at the same target.
             let covered = |m: &MountRecord| m.destination == request.mount.destination;
             if !mounts.iter().any(covered) {
-                mounts.push(self.create_mount(container, request)?);
+                mounts.push(self.create_mount(container, request, assignment)?);
             }
         }
         for inner in inner_mounts {
@@ -185,13 +188,27 @@ impl ContainerMounts {
         }
     }
 
-    fn create_mount(&self, container: &str, request: MountRequest) -> Result<MountRecord> {
+    fn create_mount(
+        &self,
+        container: &str,
+        request: MountRequest,
+        assignment: Option<&AssignmentId>,
+    ) -> Result<MountRecord> {
         let mut mounted = request.mount;
         if mounted.kind != "volume" {
             return Ok(mounted);
         }
         if mounted.anonymous {
-            mounted.name = random_id()?;
+            mounted.name = match assignment {
+                // All attempts at a task get the same volume, so it outlasts a crash and a reboot. It goes with
+                // the last of their containers.
+                Some(assignment) => {
+                    Digest::of(format!("{assignment}{}", mounted.destination).as_bytes())
+                        .hex()
+                        .to_string()
+                }
+                None => random_id()?,
+            };
         }
         let is_new = self.volumes.get(&mounted.name).is_err();
         let volume = Volume {

@@ -294,7 +294,8 @@ impl NetworkService {
 pub(crate) fn attach_request(record: &Record) -> AttachRequest {
     let config = &record.create.config;
     let host = &record.create.host;
-    AttachRequest {
+    let mut request = AttachRequest {
+        is_isolated: record.only_networks.is_some(),
         container: record.id.0.clone(),
         name: record.name.clone(),
         hostname: config.hostname.clone(),
@@ -315,7 +316,18 @@ pub(crate) fn attach_request(record: &Record) -> AttachRequest {
         project: project_of(&record.create).map(str::to_owned),
         extra_hosts: host.extra_hosts.clone(),
         links: host.links.clone(),
+    };
+    if let Some(networks) = &record.only_networks {
+        request
+            .endpoints
+            .retain(|network, _| networks.contains(&network.as_str().into()));
+        request.ports.clear();
+        // Without an endpoint, it would get one on the default bridge.
+        if request.endpoints.is_empty() && !request.mode.starts_with("container:") {
+            request.mode = "none".into();
+        }
     }
+    request
 }
 
 /// Clears the addresses and ports of a stopped container. It stays a member of its networks.

@@ -87,7 +87,7 @@ impl Volumes {
         if state.lost.contains(name) && !state.volumes.contains_key(name) {
             return Err(Error::invalid(format!(
                 "this node has lost the files of volume {name}: restore them with `skep volume import \
-                 {name} BACKUP`, or start on an empty volume with `skep volume create {name}`"
+                 {name} BACKUP`, or start empty with the command `accept-data` of `skep compose` or `skep service`"
             )));
         }
         Ok(())

@@ -114,7 +114,8 @@ pub(crate) fn allocate(
     };
     let gateway = |prefix: IpNet| {
         let subnet = config.subnets.iter().find(|s| s.prefix == prefix)?;
-        (!config.internal && !config.is_ingress).then_some(subnet.gateway?.to_string())
+        (!config.internal && !config.is_ingress && !attach.is_isolated)
+            .then_some(subnet.gateway?.to_string())
     };
     if let Some((address, prefix)) = v4 {
         endpoint.ip_address = address.to_string();

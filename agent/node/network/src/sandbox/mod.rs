@@ -47,6 +47,9 @@ pub struct AttachRequest {
     pub dns_search: Vec<String>,
     /// The container runs a service task, so its DNS names come from the service.
     pub is_task: bool,
+    /// Each of its networks is to it as an internal one.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_isolated: bool,
     /// The container's Compose project, whose services take precedence in its DNS lookups.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub project: Option<String>,

@@ -40,6 +40,14 @@ impl<'a> Space<'a> {
         self.require(self.reserve.saturating_add(bytes)).is_ok()
     }
 
+    /// Returns the space that there would be with `bytes` more of it free.
+    pub(super) fn after_freeing(self, bytes: u64) -> Self {
+        Self {
+            free: self.free.saturating_add(bytes),
+            ..self
+        }
+    }
+
     pub(super) fn points_bytes_max(&self) -> u64 {
         self.size / POINTS_SHARE
     }

@@ -37,8 +37,12 @@ pub(super) fn add(pair: &Pair, name: &str) -> Files {
         name: name.to_owned(),
         ..PointLabel::default()
     };
+    add_labelled(pair, &label)
+}
+
+fn add_labelled(pair: &Pair, label: &PointLabel) -> Files {
     let volumes = BTreeSet::from(NAMES.map(str::to_owned));
-    pair.store.add_point(&volumes, &label, soon()).unwrap();
+    pair.store.add_point(&volumes, label, soon()).unwrap();
     files(&pair.primary)
 }
 
@@ -271,6 +275,35 @@ fn points_keep_to_their_share_and_give_way_to_rounds() {
     patch(&pair.path("a/large"), 0, 40 * MB);
     pair.round().unwrap();
     assert!(names(&pair).len() < 2);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_point_before_a_release_stays_on_a_disk_that_something_else_has_filled() {
+    let disk = Disk::new("mkfs.ext4 -b 4096 -m 0", 64);
+    let mut pair = Pair::on(None, Some(&disk.path));
+    patch(&pair.path("a/db"), 0, MB);
+    pair.round().unwrap();
+    add(&pair, "older");
+    let label = PointLabel {
+        name: "release".into(),
+        release: Some(skep_model::replication::ReleaseStep {
+            stack: "shop".into(),
+            from: 1,
+            to: 2,
+        }),
+        ..PointLabel::default()
+    };
+    let expected = add_labelled(&pair, &label);
+    patch(&pair.path("a/db"), 0, 10);
+    pair.round().unwrap();
+
+    let free = rustix::fs::statvfs(&disk.path).unwrap();
+    let filler = vec![1; (free.f_bavail * free.f_frsize) as usize - MB as usize];
+    std::fs::write(disk.path.join("filler"), filler).unwrap();
+    pair.store.tend_points().unwrap();
+    assert_eq!(names(&pair), ["release"]);
+    assert_eq!(read(&pair, "release"), expected);
 }
 
 #[test]

@@ -15,6 +15,15 @@ pub(super) const START: Command = Command::new(
     start,
 );
 
+pub(super) const ACCEPT_DATA: Command = Command::new(
+    &["compose accept-data"],
+    "[OPTIONS] [SERVICE...]",
+    "Let services start on the data that is there now, or empty",
+    Arity::Any,
+    &[WAIT_FLAGS],
+    |inv| compose(inv).accept_data(&inv.operands, options::wait(&inv.flags)),
+);
+
 pub(super) const STOP: Command = Command::new(
     &["compose stop"],
     "[OPTIONS] [SERVICE...]",

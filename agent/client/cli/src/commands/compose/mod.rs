@@ -74,6 +74,7 @@ pub(super) const COMMANDS: &[Command] = &[
     lifecycle::KILL,
     lifecycle::PAUSE,
     lifecycle::UNPAUSE,
+    lifecycle::ACCEPT_DATA,
     list::PS,
     list::PROJECTS,
     list::IMAGES,

@@ -5,6 +5,7 @@
 //! existing fleet.
 
 pub(super) mod clock;
+pub(super) mod takeover;
 
 use crate::args::command::{Arity, Command, Invocation};
 use crate::args::flags::Flags;

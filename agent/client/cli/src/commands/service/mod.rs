@@ -59,6 +59,14 @@ pub(super) const COMMANDS: &[Command] = &[
         update::rollback,
     ),
     Command::new(
+        &["service accept-data"],
+        "[OPTIONS] SERVICE",
+        "Let a service start on the data that is there now, or empty",
+        Arity::Exactly(1),
+        &["d detach bool Do not wait for the service to converge"],
+        update::accept_data,
+    ),
+    Command::new(
         &["service ls", "service list"],
         "[OPTIONS]",
         "List services",

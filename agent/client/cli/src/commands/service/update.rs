@@ -89,6 +89,19 @@ fn submit(client: &Client, mut update: Update, options: &UpdateOptions) -> CliRe
     })
 }
 
+pub(super) fn accept_data(inv: &Invocation) -> CliResult {
+    let waiting = Waiting::from_flags(inv)?;
+    let name = &inv.operands[0];
+    if !service::accept_data(&inv.client, name)? {
+        skep_console::notices::note(format!("Service {name} waits for no data."));
+        return Ok(());
+    }
+    match waiting.options(false) {
+        Some(wait) => service::wait(&inv.client, name, &wait),
+        None => Ok(()),
+    }
+}
+
 pub(super) fn rollback(inv: &Invocation) -> CliResult {
     let waiting = Waiting::from_flags(inv)?;
     let name = &inv.operands[0];

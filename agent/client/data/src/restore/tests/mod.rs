@@ -10,8 +10,10 @@ use skep_backup::reader::SharedSections;
 use skep_backup::sections::{Index, Section, Sections};
 use skep_bundle::passphrase::Passphrase;
 use skep_client::scripted::{Fault, Request, ScriptedNode};
+use skep_console::exit::Exit;
 use skep_console::meter::Meter;
 use skep_control::state::{Backup, Change};
+use skep_model::ServiceSpec;
 use skep_model::identity::{DataCopy, DataIdentity};
 use skep_model::{PROJECT_DRIVER, WallTime};
 use std::io;
@@ -152,7 +154,6 @@ fn restore_with(
         force: choice == Choice::Replace,
         keep_files: choice == Choice::Keep,
         with_access_keys: false,
-        only_data_of: None,
     };
     let request_bytes_max = if node.script().fits_one_request {
         DEPLOY_BYTES_MAX

@@ -10,9 +10,6 @@ use skep_types::local_docker::DockerContainer;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-/// The length of the name of an anonymous volume of Docker's.
-const ANONYMOUS_NAME_LENGTH: usize = 64;
-
 /// What the services that are about to start must have to themselves.
 #[derive(Default)]
 pub(super) struct Needs<'a> {
@@ -62,9 +59,7 @@ pub(super) fn check(
                 "{finding}, so only other boards can answer there for the project"
             ));
         } else if container.is_of_project {
-            obstacles.add_until_down(&format!(
-                "{finding}: run `docker compose down` there, which keeps the data"
-            ));
+            obstacles.add_until_stop(&format!("{finding}: run `docker compose stop` there"));
         } else {
             obstacles.add(&format!("{finding}: stop that container"));
         }
@@ -76,10 +71,11 @@ pub(super) fn check(
 fn written_data(source: &Source, container: &DockerContainer, needs: &Needs<'_>) -> Vec<String> {
     let mut data = Vec::new();
     for theirs in &container.mounts {
-        let is_copied = needs
-            .copies
-            .iter()
-            .any(|copy| std::ptr::eq(&*copy.source, source) && copy.volume.name == theirs.volume);
+        let is_copied = needs.copies.iter().any(|copy| {
+            std::ptr::eq(&*copy.source, source)
+                && !theirs.volume.is_empty()
+                && copy.volume.source == theirs.volume
+        });
         let is_bound = needs.mounts.iter().any(|ours| {
             !ours.read_only && ours.source == theirs.path && is_ordinary_path(&ours.source)
         });
@@ -108,21 +104,14 @@ fn collides(ours: &PortConfig, theirs: &Port) -> bool {
         })
 }
 
-/// Warns of the containers that Docker still has of the project, and of their data that stays behind.
+/// Warns of the containers that Docker still has of the project, and of their files' owners.
 pub(super) fn warn_of_leftovers(source: &Source, obstacles: &Obstacles) {
     let host = &source.hostname;
     let own = source.survey.containers.iter();
     let own: Vec<&DockerContainer> = own.filter(|container| container.is_of_project).collect();
     for container in &own {
         for mount in &container.mounts {
-            if mount.volume.len() == ANONYMOUS_NAME_LENGTH {
-                notices::warn(format!(
-                    "Docker's container {} on {host} has an anonymous volume at {}, which is not \
-                     copied. To keep its files, name a volume for that path, and fill it with \
-                     `sudo tar -C {} -cS . | skep volume import NAME -`",
-                    container.name, mount.target, mount.path
-                ));
-            } else if mount.volume.is_empty()
+            if mount.volume.is_empty()
                 && source.survey.shifts_owners
                 && is_ordinary_path(&mount.path)
             {
@@ -134,10 +123,10 @@ pub(super) fn warn_of_leftovers(source: &Source, obstacles: &Obstacles) {
             }
         }
     }
-    if !own.is_empty() && !obstacles.awaits_down() {
+    if !own.is_empty() && !obstacles.awaits_stop() {
         notices::warn(format!(
             "Docker on {host} still has containers of this project, and may start them at a \
-             boot: run `docker compose down` there"
+             boot: once the project runs under skep, run `docker compose down` there"
         ));
     }
 }

@@ -25,12 +25,12 @@ use skep_console::notices;
 use skep_console::progress;
 use skep_images::Digest;
 use skep_model::labels::IMAGE_LABEL;
-use skep_model::{Mount, PortConfig, STACK_LABEL, ServiceSpec};
+use skep_model::{ComposeNames, Mount, PortConfig, STACK_LABEL, ServiceSpec, is_one_off};
 use skep_project::Project;
 use skep_project::build::BuildPolicy;
 use skep_project::images::{Fleet as _, PullPolicy};
 use skep_types::bundle::BundleOrigin;
-use skep_types::local_docker::DockerQuery;
+use skep_types::local_docker::{DockerQuery, DockerService};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use survey::{Source, survey};
@@ -82,6 +82,7 @@ impl Move {
         let query = DockerQuery {
             project: target.stack.clone(),
             volumes: named_volumes(&mounts),
+            services: new.clone().filter_map(anonymous_mounts).collect(),
             images: wanted_images(new, target, options)?,
             networks: missing_networks.clone(),
             ports: ports.iter().map(|port| port.published_port).collect(),
@@ -206,6 +207,29 @@ fn named_volumes(mounts: &[&Mount]) -> Vec<String> {
     });
     let names: BTreeSet<String> = named.map(|mount| mount.source.clone()).collect();
     names.into_iter().collect()
+}
+
+/// Returns `None` for a service whose containers keep no anonymous volumes.
+fn anonymous_mounts(spec: &ServiceSpec) -> Option<DockerService> {
+    let names = ComposeNames::of(&spec.name, &spec.labels).filter(|_| !is_one_off(&spec.labels))?;
+    let container = &spec.task_template.container_spec;
+    let targets = |is_anonymous: bool| {
+        let mounts = container.mounts.iter();
+        let chosen = mounts
+            .filter(|mount| (mount.kind == "volume" && mount.source.is_empty()) == is_anonymous);
+        chosen.map(|mount| mount.target.clone()).collect()
+    };
+    Some(DockerService {
+        key: names.service.to_owned(),
+        full_name: spec.name.clone(),
+        image: spec
+            .labels
+            .get(IMAGE_LABEL)
+            .unwrap_or(&container.image)
+            .clone(),
+        anonymous_targets: targets(true),
+        other_targets: targets(false),
+    })
 }
 
 fn published_ports(spec: &ServiceSpec) -> impl Iterator<Item = PortConfig> {

@@ -7,7 +7,7 @@ use skep_client::Client;
 use skep_client::host::Host;
 use skep_console::exit::CliResult;
 use skep_console::notices;
-use skep_types::local_docker::{DockerVolume, EarlierCopy};
+use skep_types::local_docker::{DockerVolume, EarlierCopy, UnmatchedVolume};
 use skep_units::human_size;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -38,7 +38,9 @@ impl VolumeCopy {
     pub(super) fn carry_out(&self, client: &Client) -> CliResult {
         let source = &self.source;
         let name = &self.volume.name;
-        let copied = source.client.copy_docker_volume(&source.socket, name);
+        let copied = source
+            .client
+            .copy_docker_volume(&source.socket, &self.volume.source, name);
         copied.map_err(|error| {
             format!(
                 "failed to copy volume {name} from Docker on {}, so nothing was deployed: {}",
@@ -70,10 +72,20 @@ pub(super) fn choose(
             });
         }
     }
-    if found.is_empty() {
+    if found.is_empty()
+        && sources
+            .iter()
+            .all(|source| source.survey.unused_volumes.is_empty())
+    {
         return Ok(Vec::new());
     }
     let held = all_volumes(client)?;
+    let is_known = |name: &String| {
+        found.contains_key(name) || held.iter().any(|location| location.name == *name)
+    };
+    for source in sources {
+        check_unmatched(source, &is_known, obstacles);
+    }
     let mut copies = Vec::new();
     for (name, candidates) in found {
         if held.iter().any(|location| location.name == *name) {
@@ -90,6 +102,38 @@ pub(super) fn choose(
     Ok(copies)
 }
 
+/// Refuses to start a service on an empty anonymous volume while Docker may have its files in one that no
+/// container links to it any more.
+fn check_unmatched(source: &Source, is_known: &dyn Fn(&String) -> bool, obstacles: &mut Obstacles) {
+    let survey = &source.survey;
+    let unmatched = survey.unmatched_volumes.iter();
+    let unknown: Vec<_> = unmatched.filter(|volume| !is_known(&volume.name)).collect();
+    if unknown.is_empty() || survey.unused_volumes.is_empty() {
+        return;
+    }
+    for UnmatchedVolume {
+        name,
+        service,
+        target,
+    } in unknown
+    {
+        obstacles.add(&format!(
+            "service {service} would start with an empty {target}, and Docker on {} may have its files: \
+             copy them with `sudo tar -C DIRECTORY -cS . | skep volume import {name} -`, or start empty \
+             with `skep volume create {name}`",
+            source.hostname
+        ));
+    }
+    obstacles.add("these anonymous volumes of Docker's belong to no container:");
+    for volume in &survey.unused_volumes {
+        obstacles.add(&format!(
+            "  {} ({})",
+            volume.path,
+            human_size(volume.bytes as f64)
+        ));
+    }
+}
+
 /// Checks Docker's version of a volume that the swarm has too.
 pub(super) fn check_unchanged(source: &Source, volume: &DockerVolume, obstacles: &mut Obstacles) {
     // The owner has gone back to Docker for a while, so the swarm's copy lacks what it wrote.
@@ -98,8 +142,7 @@ pub(super) fn check_unchanged(source: &Source, volume: &DockerVolume, obstacles:
         obstacles.add(&format!(
             "Docker's volume {name} on {} has changed since skep copied it, so skep starts nothing on it. \
              To continue on Docker's files, run `skep compose down && skep volume rm {name}`. To continue on skep's, run \
-             `docker volume rm {name}` there. Then deploy again",
-            source.hostname
+             `docker volume rm {}` there. Then deploy again", source.hostname, volume.source
         ));
     }
 }
@@ -138,8 +181,8 @@ fn choose_one(
     if copy.source.survey.shifts_owners {
         obstacles.add(&format!(
             "Docker on {hostname} is rootless or remaps users, so skep cannot copy its volume {name} with \
-             the right owners. After `docker compose down`, run `docker run --rm -v {name}:/data:ro busybox \
-             tar -C /data -c . | skep volume import {name} -`"
+             the right owners. After `docker compose stop`, run `docker run --rm -v {}:/data:ro busybox \
+             tar -C /data -c . | skep volume import {name} -`", copy.volume.source
         ));
         return None;
     }

@@ -249,7 +249,7 @@ impl Volumes for Stub {
 impl LocalDocker for Stub {
     unsupported! {
         async fn survey_docker(&str, DockerQuery) -> Result<DockerSurvey>;
-        async fn copy_docker_volume(&str, &str) -> Result<()>;
+        async fn copy_docker_volume(&str, &str, &str) -> Result<()>;
         async fn save_docker_image(&str, &str) -> Result<Box<dyn Read + Send>>;
     }
 }

@@ -109,6 +109,15 @@ impl Chain {
         Moment::now(self.points.last().map(|point| point.stored.made))
     }
 
+    /// Returns true if the oldest point is the one from before the latest release.
+    pub(super) fn begins_with_way_back(&self) -> bool {
+        let precedes_release = |point: &Point| {
+            let step = point.stored.label.release.as_ref();
+            step.is_some_and(|step| step.from < step.to)
+        };
+        self.points.iter().rposition(precedes_release) == Some(0)
+    }
+
     /// Returns the space that deleting all points would free, once no file is shared with a primary.
     pub(super) fn bytes(&self) -> io::Result<u64> {
         let mut bytes = 0;

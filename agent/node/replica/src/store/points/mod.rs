@@ -187,7 +187,7 @@ impl Locked<'_> {
     }
 
     /// Deletes the oldest points while the disk lacks room for `bytes` more, or while points take
-    /// more than their share of it.
+    /// more than their share of it. A point that a rollback needs goes last, and only if that helps.
     fn give_way(&mut self, bytes: u64) -> io::Result<()> {
         let root = &self.points.root;
         let mut chains = Vec::new();
@@ -205,7 +205,14 @@ impl Locked<'_> {
                 return Ok(());
             }
             // The volume that takes the most gives way, so that it cannot cost the others theirs.
-            let Some((taken, chain)) = chains.iter_mut().max_by_key(|(taken, _)| *taken) else {
+            let victim = chains
+                .iter_mut()
+                .max_by_key(|(taken, chain)| (!chain.begins_with_way_back(), *taken));
+            let helps = taken > space.points_bytes_max()
+                || space.after_freeing(taken).has_room_for_points(bytes);
+            let Some((taken, chain)) =
+                victim.filter(|(_, chain)| helps || !chain.begins_with_way_back())
+            else {
                 return Ok(());
             };
             log::warn!(

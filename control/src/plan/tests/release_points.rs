@@ -1,4 +1,4 @@
-//! Tests of the warning that a release gets no restore point.
+//! Tests of the refusal of a release that would get no restore point.
 
 use super::*;
 use skep_model::replication::{Adoption, Origin, Position, REPLICATE_LABEL, ReplicatedVolume};
@@ -35,7 +35,7 @@ fn a_release_lacks_a_point_while_the_primary_of_existing_data_is_being_made() {
             cluster.apply(change.unwrap().into_iter().collect());
         }
         let expected = has_data.then_some(
-            "this release has no restore point of volume data: its primary on n0001 is not available",
+            "this release would have no restore point of volume data: its primary on n0001 is not available",
         );
         let reason = lacking_point(cluster.input(), "shop", &|_| false);
         assert_eq!(reason.as_deref(), expected, "{origin:?}, {is_adopted}");

@@ -6,6 +6,8 @@
 //!   Any other belongs to another node, or to the developer whose machine the nodes share.
 //! - What cannot be read is reported, and never counts as absent.
 
+mod anonymous;
+
 use crate::host::sharing::Sharing;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -74,6 +76,7 @@ struct InspectedVolume {
 #[serde(rename_all = "PascalCase", default)]
 struct InspectedImage {
     repo_digests: Vec<String>,
+    config: anonymous::ImageConfig,
 }
 
 #[derive(Default, Deserialize)]
@@ -201,13 +204,16 @@ impl LocalDocker {
         }
     }
 
-    /// Returns the project's containers, and those that write to one of its volumes or have one of its ports.
-    fn containers(&self, query: &DockerQuery) -> Result<Vec<DockerContainer>> {
+    fn list_containers(&self) -> Result<Vec<ListedContainer>> {
         let Daemon::Running(api) = &self.daemon else {
             return Ok(Vec::new());
         };
-        let listed: Vec<ListedContainer> = get(api, "/containers/json?all=1")?.unwrap_or_default();
-        let containers = listed.into_iter().map(|listed| {
+        Ok(get(api, "/containers/json?all=1")?.unwrap_or_default())
+    }
+
+    /// Returns the project's containers, and those that write to one of its volumes or have one of its ports.
+    fn containers(&self, query: &DockerQuery) -> Result<Vec<DockerContainer>> {
+        let containers = self.list_containers()?.into_iter().map(|listed| {
             let writable = listed.mounts.into_iter().filter(|mount| mount.is_writable);
             let mounts = writable.map(|mount| DockerMount {
                 volume: mount.name,
@@ -248,9 +254,10 @@ impl LocalDocker {
             if let Some(dir) = self.volume_dir(name)? {
                 survey
                     .volumes
-                    .extend(executor.describe_docker_volume(name, &dir)?);
+                    .extend(executor.describe_docker_volume(name, name, &dir)?);
             }
         }
+        self.add_anonymous_volumes(executor, query, &mut survey)?;
         let Daemon::Running(api) = &self.daemon else {
             return Ok(survey);
         };
@@ -285,7 +292,8 @@ impl LocalDocker {
         Ok(options.any(|option| matches!(option.as_str(), "name=rootless" | "name=userns")))
     }
 
-    pub(crate) fn copy_volume(&self, executor: &Executor, name: &str) -> Result<()> {
+    /// Makes the volume `copy` from Docker's volume `name`.
+    pub(crate) fn copy_volume(&self, executor: &Executor, name: &str, copy: &str) -> Result<()> {
         let missing =
             || Error::not_found(format!("Docker has no volume {name} with files of its own"));
         let dir = self.volume_dir(name)?.ok_or_else(missing)?;
@@ -304,7 +312,7 @@ impl LocalDocker {
                 writer.name
             )));
         }
-        executor.copy_docker_volume(name, &dir)
+        executor.copy_docker_volume(copy, &dir)
     }
 
     pub(crate) fn save_image(&self, name: &str) -> Result<Box<dyn Read + Send>> {

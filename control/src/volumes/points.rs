@@ -1,0 +1,62 @@
+//! Says which restore points a stack's releases have, and which they have missed.
+
+use crate::state::State;
+use skep_model::stack::{RevisionStatus, StackHistory};
+use skep_model::{STACK_LABEL, Service, replication};
+
+/// Returns true if a volume's options give it a restore point before each release.
+pub(crate) fn gets_points(state: &State, name: &str) -> bool {
+    let Some(record) = state.replicated_volume(name) else {
+        return false;
+    };
+    let policy: replication::PointPolicy = state.record(name).unwrap_or_default();
+    let has_place = record.options.copies > 1 || state.nodes().nth(1).is_none();
+    has_place && policy.keep_ms != Some(0) && policy.release.is_some()
+}
+
+/// Returns why a stack's current revision has not got a restore point that it needs.
+pub(crate) fn missed_point(state: &State, stack: &str) -> Option<String> {
+    let mut logs = state.records::<replication::ReleaseLog>().peekable();
+    logs.peek()?;
+    let history: StackHistory = state.record(stack)?;
+    if !history.rollout.needs_points || history.current()?.status != RevisionStatus::Deploying {
+        return None;
+    }
+    logs.find_map(|(volume, log)| {
+        let reason = log.attempt_at(history.rollout.revision)?.missed.as_ref()?;
+        let own = super::stacks::by_stack(state).remove(stack)?;
+        (own.contains(volume) && gets_points(state, volume))
+            .then(|| format!("volume {volume} has no restore point: {reason}"))
+    })
+}
+
+/// Returns why no new task of a service may start: its release would run without a way back.
+pub(crate) fn release_without_point(state: &State, service: &Service) -> Option<String> {
+    missed_point(state, service.spec.labels.get(STACK_LABEL)?)
+}
+
+/// Returns the command that returns a stack to `revision`, and to the data from the end of that.
+pub(crate) fn way_back_with_data(state: &State, stack: &str, revision: u64) -> String {
+    let ways_back = state.ways_back(stack);
+    if let Some(command) = state
+        .current_update(stack)
+        .and_then(|update| update.way_back(ways_back))
+    {
+        return command;
+    }
+    let volumes = super::stacks::by_stack(state)
+        .remove(stack)
+        .unwrap_or_default();
+    let has_point = |volume: &String| {
+        let log: replication::ReleaseLog = state.record(volume).unwrap_or_default();
+        let mut attempts = log.attempts.iter();
+        attempts
+            .rfind(|attempt| attempt.from == revision && attempt.to != revision)
+            .is_some_and(|attempt| attempt.missed.is_none())
+    };
+    if volumes.iter().any(has_point) {
+        ways_back.rollback_with_data(Some(revision))
+    } else {
+        format!("skep backup restore --force FILE {stack}")
+    }
+}
