@@ -48,6 +48,8 @@ enum Step {
     Prune,
     PruneWhileDown,
     MigrateBadly,
+    ReleaseCrashingImage,
+    ReleaseMigratingImage,
     Reboot,
     BackUp,
     Restore,
@@ -61,7 +63,7 @@ enum Step {
 }
 
 /// A backup is listed three times, since most losses show only once it has replaced the last one.
-const STEPS: [Step; 23] = [
+const STEPS: [Step; 25] = [
     Step::Deploy,
     Step::DeployAndRollBack,
     Step::RenameService,
@@ -73,6 +75,8 @@ const STEPS: [Step; 23] = [
     Step::Prune,
     Step::PruneWhileDown,
     Step::MigrateBadly,
+    Step::ReleaseCrashingImage,
+    Step::ReleaseMigratingImage,
     Step::Reboot,
     Step::BackUp,
     Step::BackUp,
@@ -173,6 +177,8 @@ impl Life {
             Step::Prune => drop(self.prune()),
             Step::PruneWhileDown => self.prune_while_down(),
             Step::MigrateBadly => self.migrate_badly(),
+            Step::ReleaseCrashingImage => self.release_crashing_image(),
+            Step::ReleaseMigratingImage => self.release_migrating_image(),
             Step::Reboot => {
                 self.shop.cut_power(self.home);
                 self.shop.wait_for_boards();

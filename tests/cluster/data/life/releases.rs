@@ -25,16 +25,20 @@ impl Life {
     fn deploy_with(&mut self, script: &str) {
         let may_fail = self.fault.is_some();
         let mut output = self.attempt(script, true);
+        let mut script = script.to_owned();
         within(PATIENCE * 2, "the deploy succeeds", || {
             if output.code == 0 {
                 return Some(());
             }
-            if output.err.contains("would start on") {
+            if output.err.contains("is another application") {
+                // Its only service has another name than in the checkout that has deployed last.
+                script = format!("export COMPOSE_PROJECT_NAME=shop; {script}");
+            } else if output.err.contains("would start on") {
                 self.follow_advice(&output.err);
             } else {
                 assert!(may_fail, "{output}");
             }
-            output = self.run(script);
+            output = self.run(&script);
             None
         });
     }
@@ -93,14 +97,62 @@ impl Life {
         self.deploy();
     }
 
-    pub(super) fn migrate_badly(&mut self) {
-        // A fault may have delayed an adoption, and a release gets no restore point until that is done.
+    /// A fault may have delayed an adoption, and a release gets no restore point until that is done.
+    fn wait_for_primaries(&self) {
         within(PATIENCE, "each primary is ready", || {
             let copies = self.shop.retry("volume ps --format {{.Role}}:{{.State}}");
             let is_settled =
                 |copy: &&str| !copy.starts_with("primary:") || *copy == "primary:Ready";
             copies.lines().iter().all(is_settled).then_some(())
         });
+    }
+
+    /// Deploys an image that runs `script` and crashes, and returns its name and what skep has printed.
+    fn release_bad_image(&mut self, script: &str) -> (String, String) {
+        self.wait_for_primaries();
+        self.names += 1;
+        let image = format!("till:{}", self.names);
+        self.shop.make_image(self.names, "true");
+        self.write_compose_files(&self.checkout());
+        let file = self.checkout().join("compose.yaml");
+        let yaml = fs::read_to_string(&file).unwrap();
+        // The project has an entrypoint of its own, so the command stands in for the image's program.
+        let yaml = yaml.replace("'true; exec", &format!("'{script}; exit 1; exec"));
+        fs::write(
+            file,
+            yaml.replace("image: busybox", &format!("image: {image}")),
+        )
+        .unwrap();
+        // With another image than in the second checkout, the project would pass for another application.
+        let printed = self
+            .run(&format!("COMPOSE_PROJECT_NAME=shop {UP}"))
+            .fails()
+            .to_owned();
+        self.write_compose_files(&self.checkout());
+        (image, printed)
+    }
+
+    /// The end of the step finds every sale.
+    pub(super) fn release_crashing_image(&mut self) {
+        let (_, printed) = self.release_bad_image("true");
+        assert!(printed.contains("was rolled back"), "{printed}");
+    }
+
+    pub(super) fn release_migrating_image(&mut self) {
+        let (image, printed) = self.release_bad_image("sed -i 1d /data/sales; sync /data/sales");
+        let service = &self.shop.project.service;
+        let spec = self.shop.retry(&format!(
+            "service inspect shop_{service} -f {{{{.Spec.TaskTemplate.ContainerSpec.Image}}}}"
+        ));
+        assert!(
+            spec.out.starts_with(&image),
+            "the older image meets changed data: {printed}"
+        );
+        self.return_with_data(&printed);
+    }
+
+    pub(super) fn migrate_badly(&mut self) {
+        self.wait_for_primaries();
         let before = self.shop.project.clone();
         self.shop.project.release += 1;
         self.shop.project.migration = Migration::Crashing;
@@ -112,12 +164,17 @@ impl Life {
         }
         self.shop.project = before;
         self.write_compose_files(&self.checkout());
-        assert!(printed.contains("may have changed the data"), "{printed}");
+        assert!(printed.contains("The data stays as it is"), "{printed}");
+        self.return_with_data(&printed);
+    }
+
+    /// Follows the advice that a failed release has printed.
+    fn return_with_data(&mut self, printed: &str) {
         // A volume stays replicated after the restore of a backup from before its adoption.
         if !self.shop.project.is_replicated && printed.contains("backup restore") {
-            return self.restore(&printed_command(&printed, "backup restore"));
+            return self.restore(&printed_command(printed, "backup restore"));
         }
-        let script = format!("{} --force", printed_command(&printed, "--with-data"));
+        let script = format!("{} --force", printed_command(printed, "--with-data"));
         let had_fault = self.fault.is_some();
         if self.attempt(&script, false).code != 0 {
             assert!(had_fault, "{script} failed");

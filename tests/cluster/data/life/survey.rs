@@ -57,7 +57,12 @@ impl Life {
                 "rm -rf ../files; skep backup extract {PASSPHRASE} -o ../files ../{name} >&2 || [ -d ../files ]; \
                  find ../files -name sales -exec cat {{}} \\; -exec echo \\;"
             ));
-            let parse = |copy: &str| copy.lines().map(|line| line.parse().unwrap()).collect();
+            // A migration may have emptied a copy that a restore has kept.
+            let parse = |copy: &str| {
+                copy.split_whitespace()
+                    .map(|line| line.parse().unwrap())
+                    .collect()
+            };
             let mut extracted = Extracted {
                 contents: Vec::new(),
                 sales: copies.ok().split("\n\n").map(parse).collect(),
