@@ -90,7 +90,7 @@ fn man_pages_render_without_warnings() {
     for (page, args) in [
         ("skep", "skep-service"),
         ("skep-agent", "--data-dir"),
-        ("skep-service-create", "skep.sticky=true"),
+        ("skep-service-create", "skep.devices=/dev/ttyUSB0"),
         ("skep-run", "skep run -d --name web"),
     ] {
         let mut groff = Command::new("groff");
