@@ -127,7 +127,7 @@ impl Executor {
                 let event = ContainerEvent::Prepare(run.task, Box::new(container));
                 (transfer_ms + rng.below(100), event)
             }
-            Step::Start { task } => {
+            Step::Start { task, .. } => {
                 let limit = self.start_ms.max(START_MS);
                 (1 + rng.below(limit), ContainerEvent::Start(task))
             }

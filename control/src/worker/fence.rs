@@ -198,7 +198,13 @@ mod tests {
         prepare(&mut worker, moment(100), 1);
         assert_eq!(steps(&mut worker), [], "its successor may run elsewhere");
         worker.confirmed(moment(200), Millis(0));
-        assert_eq!(steps(&mut worker), [Step::Start { task: task(1) }]);
+        assert_eq!(
+            steps(&mut worker),
+            [Step::Start {
+                task: task(1),
+                with_terms: None
+            }]
+        );
     }
 
     #[test]
@@ -212,7 +218,13 @@ mod tests {
         start(&mut worker, at, 7);
         assert_eq!(steps(&mut worker), [], "it is removed only once");
         worker.observe(at, Observation::Removed { task: task(7) });
-        assert_eq!(steps(&mut worker), [Step::Start { task: task(1) }]);
+        assert_eq!(
+            steps(&mut worker),
+            [Step::Start {
+                task: task(1),
+                with_terms: None
+            }]
+        );
     }
 
     #[test]
@@ -228,7 +240,13 @@ mod tests {
         assert_eq!(steps(&mut worker), [], "no lease, no start");
         assert_eq!(worker.due(), Some(Millis(2 * FENCE_RENEW_MS)));
         worker.confirmed(moment(2_200), Millis(FENCE_RENEW_MS));
-        assert_eq!(steps(&mut worker), [Step::Start { task: task(1) }]);
+        assert_eq!(
+            steps(&mut worker),
+            [Step::Start {
+                task: task(1),
+                with_terms: None
+            }]
+        );
         start(&mut worker, moment(2_300), 1);
         // The leader stops responding.
         let expiry = FENCE_RENEW_MS + FENCE_LEASE_MS;
@@ -259,7 +277,13 @@ mod tests {
         assert_eq!(observed.attempts[0].status.state, TaskState::Shutdown);
         assert!(!observed.is_exhausted);
         worker.confirmed(moment(expiry + 900), Millis(expiry + 800));
-        assert_eq!(steps(&mut worker), [Step::Start { task: task(2) }]);
+        assert_eq!(
+            steps(&mut worker),
+            [Step::Start {
+                task: task(2),
+                with_terms: None
+            }]
+        );
     }
 
     #[test]

@@ -86,7 +86,12 @@ pub enum Step {
     /// or `Rejected`.
     Prepare(Box<TaskRun>),
     /// Start the process. Results in `Started`, or in `Exited` if it cannot start.
-    Start { task: TaskId },
+    Start {
+        task: TaskId,
+        /// The task as it is now, if it has data terms. A task that an earlier agent has prepared gets no
+        /// `Prepare`, and the terms may have changed since.
+        with_terms: Option<Box<TaskRun>>,
+    },
     /// Send the stop signal, then kill after `grace_ms`. Results in `Exited`.
     Stop { task: TaskId, grace_ms: u64 },
     /// Send this signal at once, also while a `Stop` waits, and run no hook. May result in `Exited`.

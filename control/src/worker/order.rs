@@ -194,7 +194,13 @@ mod tests {
             };
             worker.observe(at(0), prepared);
         }
-        assert_eq!(worker.take().steps, [Step::Start { task: task("db") }]);
+        assert_eq!(
+            worker.take().steps,
+            [Step::Start {
+                task: task("db"),
+                with_terms: None
+            }]
+        );
         worker
     }
 
@@ -204,7 +210,13 @@ mod tests {
         let waiting = worker.seen(&"app".into()).and_then(Observed::latest);
         assert_eq!(waiting.unwrap().status.err, "waits for service db");
         worker.observe(at(1), started("db", Health::None));
-        assert_eq!(worker.take().steps, [Step::Start { task: task("app") }]);
+        assert_eq!(
+            worker.take().steps,
+            [Step::Start {
+                task: task("app"),
+                with_terms: None
+            }]
+        );
         worker.observe(at(2), started("app", Health::None));
 
         let stopped = |worker: &mut Worker| -> Vec<TaskId> {
@@ -233,6 +245,12 @@ mod tests {
         let mut worker = prepared();
         assert_eq!(worker.due(), Some(Millis(START_WAIT_MS_MAX)));
         worker.wake(at(START_WAIT_MS_MAX));
-        assert_eq!(worker.take().steps, [Step::Start { task: task("app") }]);
+        assert_eq!(
+            worker.take().steps,
+            [Step::Start {
+                task: task("app"),
+                with_terms: None
+            }]
+        );
     }
 }

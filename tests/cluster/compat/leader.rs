@@ -200,7 +200,7 @@ impl Leader {
                 self.engine.set_exposed_ports(&task, vec![EXPOSED_PORT]);
                 Observation::Prepared { task, container }
             }
-            Step::Start { task } => Observation::Started {
+            Step::Start { task, .. } => Observation::Started {
                 task,
                 container,
                 pid: 2,

@@ -36,7 +36,7 @@ impl StepQueues {
     pub(crate) fn submit(&self, step: Step) -> Option<(String, Step)> {
         let key = match &step {
             Step::Prepare(run) => run.task.0.clone(),
-            Step::Start { task }
+            Step::Start { task, .. }
             | Step::Stop { task, .. }
             | Step::Remove { task }
             | Step::Measure { task } => task.0.clone(),
@@ -87,7 +87,10 @@ mod tests {
     #[test]
     fn a_queued_step_supersedes_only_the_step_of_its_own_task() {
         let queues = StepQueues::default();
-        let start = |task: &str| Step::Start { task: task.into() };
+        let start = |task: &str| Step::Start {
+            task: task.into(),
+            with_terms: None,
+        };
         let (key, _) = queues.submit(start("a")).expect("runs at once");
         assert!(queues.submit(start("b")).is_some());
         assert!(!queues.is_superseded(&"a".into()));

@@ -456,7 +456,7 @@ impl SimNetwork {
                 let mut observations = Vec::new();
                 match step {
                     Step::Prepare(run) => observations.push(prepared(&run.task)),
-                    Step::Start { task } => {
+                    Step::Start { task, .. } => {
                         observations.push(started(&task));
                         host.running.insert(task);
                     }

@@ -38,7 +38,7 @@ impl TestNode {
             for step in std::mem::take(&mut self.steps) {
                 match step {
                     Step::Prepare(run) => self.observe(prepared(&run.task)),
-                    Step::Start { task } => {
+                    Step::Start { task, .. } => {
                         self.observe(started(&task));
                         code.into_iter()
                             .for_each(|code| self.exit_task(&task, code));

@@ -83,7 +83,7 @@ impl Containers {
                 });
                 self.images.insert(run.task, image);
             }
-            Step::Start { task } => {
+            Step::Start { task, .. } => {
                 let image = &self.images[&task];
                 self.starts.push(image.clone());
                 if self.refusing_image == Some(image) {

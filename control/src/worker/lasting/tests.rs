@@ -88,7 +88,7 @@ impl Board {
                 let task = run.task;
                 Some(Observation::Prepared { task, container })
             }
-            Step::Start { task } => {
+            Step::Start { task, .. } => {
                 let container = self.containers[&task].clone();
                 assert!(!self.running_containers().contains(&container));
                 self.running.insert(task.clone());

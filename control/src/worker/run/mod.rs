@@ -19,7 +19,7 @@ use super::order::Turn;
 use super::start_timeout::{START_TIMEOUT_ERROR, StartTimer};
 use super::{NodeRecord, Observation, Step, TaskRun, restart};
 use crate::catalog::reload::RenderStatus;
-use skep_model::data_terms::DataTerms;
+use skep_model::data_terms::{DATA_TERMS_LABEL, DataTerms};
 use skep_model::*;
 use std::collections::BTreeSet;
 use stop::StopState;
@@ -303,7 +303,10 @@ impl Run {
                     self.is_changed = true;
                     return;
                 }
-                steps.push(Step::Start { task });
+                let has_terms = self.assigned.service_labels.contains_key(DATA_TERMS_LABEL);
+                let with_terms =
+                    has_terms.then(|| Box::new(TaskRun::new(&self.assigned, node, &task)));
+                steps.push(Step::Start { task, with_terms });
                 self.advance_state(at, TaskState::Starting, "starting");
             }
             TaskState::Starting | TaskState::Running if self.must_stop() && !self.is_stopping => {
@@ -864,6 +867,40 @@ mod tests {
             now = run.due()?;
         }
         None
+    }
+
+    #[test]
+    fn a_start_has_the_terms_that_have_arrived_since_the_task_was_prepared() {
+        let at = Moment {
+            now: Millis(0),
+            wall: WallTime(1),
+        };
+        let mut assigned = NodeAssignment {
+            id: "a".into(),
+            desired: TaskState::Running,
+            ..NodeAssignment::default()
+        };
+        let mut run = Run::new(assigned.clone());
+        let node = "n".into();
+        let mut steps = Vec::new();
+        run.drive(at, &node, &mut steps);
+        run.advance_state(at, TaskState::Ready, "");
+        let terms = DataTerms {
+            needs_unchanged_data: true,
+            ..DataTerms::default()
+        };
+        terms.write_to(&mut assigned.service_labels);
+        run.follow(at.now, &assigned);
+
+        run.drive(at, &node, &mut steps);
+        let Some(Step::Start {
+            with_terms: Some(task),
+            ..
+        }) = steps.last()
+        else {
+            panic!("{steps:?}");
+        };
+        assert_eq!(DataTerms::of(&task.service_labels), terms);
     }
 
     #[test]

@@ -387,7 +387,7 @@ fn perform(executor: &Executor, step: Step) {
 fn describe_step(step: &Step) -> String {
     match step {
         Step::Prepare(run) => format!("prepare {}", run.name),
-        Step::Start { task } => format!("start {task}"),
+        Step::Start { task, .. } => format!("start {task}"),
         Step::Stop { task, grace_ms } => format!("stop {task} within {grace_ms} ms"),
         Step::Signal { task, signal } => format!("send {} to {task}", signal.as_str()),
         Step::Remove { task } => format!("remove {task}"),

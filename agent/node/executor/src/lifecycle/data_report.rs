@@ -23,14 +23,12 @@ pub(super) struct StartOrder {
 }
 
 impl StartOrder {
-    /// Returns `None` for a task that may start on any data.
-    pub(super) fn of(run: &TaskRun) -> Option<Self> {
-        let terms = DataTerms::of(&run.service_labels);
-        (terms != DataTerms::default()).then(|| Self {
-            terms,
+    pub(super) fn of(run: &TaskRun) -> Self {
+        Self {
+            terms: DataTerms::of(&run.service_labels),
             service: run.service_name.clone(),
             labels: run.service_labels.clone(),
-        })
+        }
     }
 }
 

@@ -56,7 +56,12 @@ impl Executor {
     async fn run_step(&self, step: Step) -> Option<Observation> {
         match step {
             Step::Prepare(run) => Some(self.prepare(*run).await),
-            Step::Start { task } => self.start_task(task).await,
+            Step::Start { task, with_terms } => {
+                if let Some(run) = with_terms {
+                    lock(&self.inner.start_orders).insert(task.clone(), StartOrder::of(&run));
+                }
+                self.start_task(task).await
+            }
             Step::Stop { task, grace_ms } => self.stop_task(task, grace_ms).await,
             Step::Signal { task, signal } => {
                 let container = self.inner.containers.owned_by(&task)?;
@@ -79,9 +84,6 @@ impl Executor {
 
     async fn prepare(&self, mut run: TaskRun) -> Observation {
         let task = run.task.clone();
-        if let Some(order) = StartOrder::of(&run) {
-            lock(&self.inner.start_orders).insert(task.clone(), order);
-        }
         let existing = self.inner.containers.owned_by(&task);
         if let Some(existing) = &existing
             && !self.inner.secrets.has_lost_files(existing)
