@@ -22,6 +22,15 @@ pub fn data_title(mount: &Mount) -> Option<&str> {
     data_path(mount).or(holds_data(mount).then_some(mount.source.as_str()))
 }
 
+/// Returns `volume NAME`, or the path.
+pub fn describe_title(title: &str) -> String {
+    if title.starts_with('/') {
+        title.to_owned()
+    } else {
+        format!("volume {title}")
+    }
+}
+
 /// What an agent has seen of the data since its start.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

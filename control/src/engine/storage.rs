@@ -6,7 +6,7 @@ use crate::plan::{self, PlanInput};
 use crate::request::{Accepted, Context};
 use skep_model::data_report::{DataReport, DiskFault};
 use skep_model::replication::{self, CopyReports, VolumeRequest};
-use skep_model::stack::{ServiceAction, StackReport, StackRequest};
+use skep_model::stack::StackRequest;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -138,7 +138,7 @@ impl LeaderState {
         })
     }
 
-    /// Orders a restore. A stack's rollback is only checked here. It is made once the files are
+    /// Begins a restore to points. A stack's rollback is only checked here. It is made once the files are
     /// exchanged, so that no task of either revision starts on the other's data.
     pub(super) fn evaluate_restore(
         &self,
@@ -147,34 +147,17 @@ impl LeaderState {
         request: &replication::RestoreRequest,
     ) -> Result<Accepted, ApiError> {
         let input = self.plan_input(&context);
-        let (id, changes) = plan::order_restore(input, context.random, request)?;
-        let mut report = Box::<StackReport>::default();
+        let restore = plan::restore_of_points(input, context.random, request)?;
         if let Some(step) = &request.rollback {
             let rollback = StackRequest::Rollback {
                 stack: step.stack.clone(),
                 revision: Some(step.to),
             };
-            let accepted = crate::stack::evaluate(&mut context, evidence, rollback)?;
-            if let RequestReply::Stack(rolled_back) = accepted.reply {
-                report = rolled_back;
-            }
-            // The restore also stops the services whose specs stay.
-            if let Some(receipt) = &mut report.receipt {
-                let services = context.state.revision_services(&step.stack);
-                let staying = services.filter(|service| {
-                    let mut changes = report.changes.iter();
-                    changes.any(|change| {
-                        change.service == service.spec.name && change.action == ServiceAction::Keep
-                    })
-                });
-                receipt
-                    .services
-                    .extend(staying.map(|service| service.spec.name.clone()));
-            }
+            crate::stack::evaluate(&mut context, evidence, rollback)?;
         }
         Ok(Accepted {
-            changes,
-            reply: RequestReply::Restoring(id, report),
+            reply: RequestReply::Restoring(restore.id),
+            changes: crate::stack::begin_restore(&mut context, evidence, restore, None)?,
         })
     }
 

@@ -28,7 +28,7 @@ pub(super) fn find(view: View<'_>, wall: Option<WallTime>) -> Option<Finding> {
         }
         (
             format!("a restore has failed: {failure}"),
-            "run `skep backup restore` again",
+            "run the command that has begun it again",
         )
     };
     let finding = object.critical(Kind::RestoreUnfinished, summary, remedy.to_owned());

@@ -76,6 +76,12 @@ pub(super) fn failure(state: &State, project: &str, history: &StackHistory) -> O
     if !is_open && update.stage != UpdateStage::Undoing {
         return None;
     }
+    // A site's release that has come to an end has the finding of any release.
+    if update.images.is_empty()
+        && !matches!(update.stage, UpdateStage::Undoing | UpdateStage::Stuck)
+    {
+        return None;
+    }
     let ways_back = state.ways_back(project);
     let way_back = update.way_back(ways_back);
     let command = way_back.as_deref().unwrap_or_default();

@@ -5,7 +5,7 @@
 use super::orchestrator::depends_on;
 use super::*;
 use skep_model::stack::{RevisionStatus, StackHistory};
-use skep_model::updates::{ProjectUpdates, UpdateStage, name_and_digest};
+use skep_model::updates::{ProjectUpdates, UpdateStage};
 
 /// Returns true until the update has a verdict, and after a failure until the old images have one.
 fn is_needed(state: &State, stack: &str, record: &ProjectUpdates) -> bool {
@@ -58,11 +58,7 @@ pub(super) fn wait_reason(input: PlanInput<'_>, service: &Service) -> Option<Str
     if !isolation.services.contains(&service.spec.name) {
         return Some("waits while the fleet tries an update of its project".to_owned());
     }
-    let images = state.current_update(stack)?.images;
-    let is_updated = |service: &Service| {
-        let (image, _) = name_and_digest(&service.spec);
-        images.contains_key(image)
-    };
+    let is_updated = |service: &Service| isolation.changed.contains(&service.spec.name);
     if !is_updated(service) {
         return None;
     }

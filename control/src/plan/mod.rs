@@ -35,9 +35,9 @@ pub(crate) use acceptance::accept_data;
 pub(crate) use kept::{KeptServices, fits_either_data};
 pub use node_availability::{LivenessTracker, NodeLiveness};
 pub use planner::Planner;
-pub(crate) use replication::orders::order_restore;
 pub(crate) use replication::release_points::{check_release, lacking_point};
 pub(crate) use replication::requests::evaluate as evaluate_volume_request;
+pub(crate) use replication::restores::restore_of_points;
 pub(crate) use results::recorded as recorded_results;
 pub(crate) use slots::{WantedSlot, wanted_slots};
 pub(crate) use steps::{StepJudge, StepState, Steps};
@@ -464,6 +464,7 @@ impl<'a> PlanPass<'a> {
         self.ensure_loads();
         let mut assignment = self.new_assignment(service, 0, desired);
         assignment.revision = revision;
+        replication::orders::wait_reason(self.input.state, &assignment).map_or(Ok(()), Err)?;
         let Some(mut loads) = self.loads.take() else {
             return Err("no suitable node".to_owned());
         };

@@ -179,9 +179,9 @@ pub enum Request {
     Alerts(skep_model::alerts::AlertRequest),
     /// Creates or revokes a client's key.
     Access(access_key::AccessRequest),
-    /// Returns replicated volumes to restore points. The reply has the order's ID.
+    /// Begins a restore to points. The reply has its ID.
     RestorePoints(replication::RestoreRequest),
-    /// Hands a restore of a backup to the leader, or takes it a step further.
+    /// Hands a restore whose data is staged to the leader, or takes any restore a step further.
     DataRestore(Box<data_restore::RestoreOrder>),
     /// Records that a client has written a backup, where that went and what it has.
     LogBackup(Box<skep_model::backup::CompleteBackup>),
@@ -236,8 +236,8 @@ pub enum RequestReply {
     Stored(String),
     Stack(Box<stack::StackReport>),
     Volume(replication::VolumeReply),
-    /// The ID of an order to restore volumes, and what the stack's rollback has changed.
-    Restoring(u64, Box<stack::StackReport>),
+    /// The ID of a restore.
+    Restoring(u64),
 }
 
 /// The state that a request is validated against.

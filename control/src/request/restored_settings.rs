@@ -101,6 +101,8 @@ const RECORDS: &[(&str, Fate)] = &[
     ("volume-failovers", Internal),
     ("restore", Internal),
     ("restore-plan", Internal),
+    ("restore-hold", Internal),
+    ("local-point", Internal),
 ];
 
 fn to_json(cluster: &Cluster) -> Value {

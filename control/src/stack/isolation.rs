@@ -1,6 +1,7 @@
 //! Decides whether an update can be tried while nothing outside its project reaches the data, and
 //! which services then run.
 
+use super::update_data::Safeguard;
 use super::*;
 use crate::state::dependencies::DependencyGraph;
 use crate::state::socket_users::mounts_socket;
@@ -8,13 +9,14 @@ use crate::volumes;
 use skep_model::calendar::is_scheduled;
 use skep_model::updates::{Isolation, ProjectUpdates};
 
-/// Returns `None` if somebody else might write to the `volumes`, or learn of a write, during the update
+/// Returns `None` if somebody else might write to the `data`, or learn of a write, during the update
 /// of the `changed` services.
 pub(super) fn arrange(
     state: &State,
     stack: &str,
     changed: &BTreeSet<String>,
-    volumes: &BTreeSet<String>,
+    data: &Safeguard,
+    since: u64,
 ) -> Option<Isolation> {
     let record: ProjectUpdates = state.record(stack).unwrap_or_default();
     // A node of 0.5.0 would start its containers with their ports.
@@ -44,21 +46,23 @@ pub(super) fn arrange(
     let reaches_in = |other: &Service| {
         let task = &other.spec.task_template;
         let mut joined = task.networks.iter();
-        local_mounts(task).any(|mount| volumes.contains(&mount.source))
+        data.is_mounted_by(&other.spec)
             || joined.any(|network| networks.contains(&network.target.as_str().into()))
     };
     let mut others = state
         .services()
         .filter(|service| !belongs_to(&service.spec.labels, stack));
+    // A service that may overlap with its successor serves without a break, as its owner has asked.
     let is_open = running
         .iter()
-        .any(|service| reaches_out(state, stack, &service.spec))
+        .any(|Service { spec, .. }| reaches_out(state, stack, spec) || may_overlap(&spec.labels))
         || others.any(reaches_in)
         || state
             .attachments()
             .any(|attachment| networks.contains(&attachment.network));
     (!is_open).then(|| Isolation {
-        since: state.version(),
+        since,
+        changed: changed.clone(),
         services: running
             .iter()
             .map(|service| service.spec.name.clone())

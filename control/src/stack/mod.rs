@@ -9,9 +9,8 @@
 //! | `operations`, `lines` | record each of these changes, and write its lines for the terminal |
 //! | `status`, `aftermath` | judge an operation for the client that waits for it |
 //! | `restart_defaults`, `externals` | complete and check what a project's files leave to the fleet |
-//! | `data_restore` | the services' part in the restore of a backup |
-//! | `data_rollback` | the services' part in a rollback with data |
-//! | `update`, `update_data`, `isolation` | the release of an automatic update, and the data that it concerns |
+//! | `data_restore` | the services' part in a restore |
+//! | `update`, `update_data`, `protection`, `isolation` | the release of an automatic update, and the data that it concerns |
 //! | `changes`, `revision_changes` | name what a deploy changes, and what each revision has changed |
 //! | `content`, `history` | what a revision holds, and which revisions are kept |
 //! | `releases`, `moved_data` | the guards against an older bundle, and against a start on other data |
@@ -37,7 +36,6 @@ mod changes;
 mod container_names;
 mod content;
 mod data_restore;
-mod data_rollback;
 mod deploy;
 mod difference;
 mod externals;
@@ -54,6 +52,7 @@ mod origins;
 mod platforms;
 mod pre_start;
 mod progress;
+mod protection;
 mod rehearsal;
 mod releases;
 mod restart_defaults;
@@ -72,7 +71,7 @@ mod whole_project;
 pub use addresses::unapplied_warning;
 pub use aftermath::has_restore_points;
 pub use changes::{secret_details, service_details, variable_details};
-pub(crate) use data_restore::evaluate as evaluate_restore;
+pub(crate) use data_restore::{begin as begin_restore, evaluate as evaluate_restore};
 pub use difference::Detail;
 pub use history::{is_changed_by_hand, is_stopped_by_hand};
 pub use moved_data::{data_targets, has_data};
@@ -88,7 +87,7 @@ pub use rollback::rollback_step;
 pub use status::status;
 pub(crate) use supervisor::Supervisor;
 pub(crate) use update::update_with_point;
-pub(crate) use update_data::{Safeguard, Unprotected, UpdateScope, follows_tag};
+pub(crate) use update_data::{Unprotected, UpdateScope, follows_tag};
 
 use crate::plan::KeptServices;
 use crate::request::{Accepted, Context, Request, RequestReply};
@@ -121,18 +120,20 @@ pub(crate) fn evaluate_and_check(
     match request {
         StackRequest::Deploy(deploy) => {
             let stack = deploy.stack.clone();
+            let is_order = deploy.options.source.starts_with(ORDER_SOURCE);
             deploy::run(&mut transaction, evidence, *deploy)?;
-            data_rollback::accept_data(&mut transaction, &stack);
             update::follow_rollout(
                 &mut transaction,
                 evidence.state,
                 &stack,
                 update::Cause::Deploy,
             )?;
+            if is_order {
+                protection::protect_order(&mut transaction, evidence.state, &stack)?;
+            }
         }
         StackRequest::Rollback { stack, revision } => {
             rollback::requested(&mut transaction, evidence, &stack, revision)?;
-            data_rollback::accept_data(&mut transaction, &stack);
             update::follow_rollout(
                 &mut transaction,
                 evidence.state,

@@ -440,7 +440,7 @@ impl<'a> Evidence<'a> {
         let adoptions: Vec<Adoption> = adoptions.collect();
         let stack = service.spec.labels.get(STACK_LABEL);
         let is_held = |order: PointOrder| {
-            order.failure.is_none() && stack.is_some_and(|stack| order.stacks.contains(stack))
+            order.sources.is_empty() && stack.is_some_and(|stack| order.stacks.contains(stack))
         };
         if adoptions.iter().any(|adoption| adoption.error.is_some())
             || points::release_without_point(state, service).is_some()
@@ -449,6 +449,7 @@ impl<'a> Evidence<'a> {
         } else if !adoptions.is_empty()
             || stack.is_some_and(|stack| state.isolation(stack).is_some())
             || state.records().any(|(_, order)| is_held(order))
+            || state.is_held_for_restore(&service.spec)
         {
             Starting
         } else {

@@ -52,10 +52,7 @@ impl Supervisor {
         let Evidence { state, now, .. } = evidence;
         self.inherited_version.get_or_insert(state.version());
         let is_changed = self.checked_version != state.version();
-        let rollback = data_rollback::commit_due(context, evidence);
-        if !rollback.is_empty() {
-            return (rollback, Some(now));
-        }
+
         let has_stacks = || state.records::<StackHistory>().next().is_some();
         if self.watches.is_empty() && !(is_changed && has_stacks()) {
             return (Vec::new(), None);

@@ -6,7 +6,7 @@
 //! - The data goes back by itself only if the release has failed in isolation, so that nobody has learnt
 //!   of a write since its point. Its earlier images then return only together with that data.
 
-use super::update_data::{Safeguard, UpdateScope};
+use super::update_data::UpdateScope;
 use super::*;
 use crate::volumes::points;
 
@@ -54,8 +54,8 @@ pub(super) fn evaluate(
                 }
             }
         }
-        UpdateRequest::Deploy { images, backup } => {
-            begin(transaction, evidence, stack, &mut record, &images, backup)?;
+        UpdateRequest::Deploy { images } => {
+            begin(transaction, evidence, stack, &mut record, &images)?;
         }
         UpdateRequest::UndoFailed { since, message } => {
             let is_meant = |update: &&mut Update| {
@@ -77,13 +77,15 @@ pub(super) fn evaluate(
 pub(crate) fn update_with_point(state: &State, request: &StackRequest) -> Option<String> {
     let StackRequest::Update {
         stack,
-        request: UpdateRequest::Deploy { images, .. },
+        request: UpdateRequest::Deploy { images },
     } = request
     else {
         return None;
     };
     let safeguard = UpdateScope::of(state, stack, images).safeguard(state);
-    matches!(safeguard, Ok(Safeguard::Point(_))).then(|| stack.clone())
+    safeguard
+        .is_ok_and(|data| !data.replicated.is_empty())
+        .then(|| stack.clone())
 }
 
 fn shortened(message: &str) -> String {
@@ -119,34 +121,19 @@ fn begin(
     stack: &str,
     record: &mut ProjectUpdates,
     images: &BTreeSet<String>,
-    backup: Option<NewBackup>,
 ) -> Result<(), ApiError> {
     let state = evidence.state;
     let scope = UpdateScope::of(state, stack, images);
     if let Some(reason) = evidence.update_obstacle(stack, &scope) {
         return Err(ApiError::conflict(reason));
     }
-    let protection = match (scope.safeguard(state), backup) {
-        (Ok(Safeguard::Nothing), _) => Protection::NoData,
-        (Ok(Safeguard::Point(volumes)), _) => Protection::Point {
-            name: String::new(),
-            volumes,
-        },
-        (Ok(Safeguard::Backup), Some(NewBackup { name, location })) => Protection::Backup {
-            name,
-            location,
-            services: scope.with_dependencies.clone(),
-        },
-        (Ok(Safeguard::Backup), None) => return Err(ApiError::conflict("it has no new backup")),
-        (Err(unprotected), _) => return Err(ApiError::conflict(unprotected.reason)),
-    };
-    if let Protection::Point { volumes, .. } = &protection {
-        record.isolation = isolation::arrange(state, stack, &scope.changed, volumes);
+    let data = scope
+        .safeguard(state)
+        .map_err(|unprotected| ApiError::conflict(unprotected.reason))?;
+    if !data.is_empty() {
+        record.isolation = isolation::arrange(state, stack, &scope.changed, &data, state.version());
     }
-    let mut update = Update {
-        protection,
-        ..Update::default()
-    };
+    let mut update = Update::default();
     let mut deploy = StackDeploy {
         stack: stack.to_owned(),
         ..StackDeploy::default()
@@ -200,7 +187,7 @@ fn begin(
     keep_project_files(transaction, stack, &update)?;
     move_tags(transaction, &update)?;
     record.latest = Some(update);
-    Ok(())
+    protection::order_point(transaction, stack, record, data)
 }
 
 /// Marks the newer image as tried, and returns it. Returns `None` if there is none to try.
@@ -257,7 +244,7 @@ fn move_tags(transaction: &mut Transaction<'_, '_>, update: &Update) -> Result<(
 pub(super) fn awaits_data(state: &State, stack: &str, update: &Update) -> bool {
     update.is_under_way()
         && state.isolation(stack).is_some()
-        && points::missed_point(state, stack).is_none()
+        && points::lacking_point(state, stack).is_none()
 }
 
 /// Follows the changes with which the leader has recorded a verdict on the update or its rollback.
@@ -496,7 +483,7 @@ impl Evidence<'_> {
         };
         // An isolation would stop that command halfway.
         if state.stack_services(stack).any(runs_command)
-            && matches!(scope.safeguard(state), Ok(Safeguard::Point(_)))
+            && scope.safeguard(state).is_ok_and(|data| !data.is_empty())
         {
             return Some("a container of `compose run` is running".to_owned());
         }

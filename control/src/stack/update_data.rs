@@ -2,9 +2,11 @@
 
 use super::*;
 use crate::state::dependencies::DependencyGraph;
+use crate::state::uses_saved;
 use crate::volumes;
 use crate::volumes::points;
-use skep_model::nightly::NightlyBackup;
+use skep_model::backup::{BoundPath, SavedVolume, name_of_path};
+use skep_model::replication::Places;
 
 use skep_model::updates::{ProjectUpdates, name_and_digest};
 use std::path::Path;
@@ -21,13 +23,13 @@ pub(crate) struct UpdateScope {
     pub(crate) with_dependants: BTreeSet<String>,
 }
 
-/// What an update needs before it begins, so that its data can be taken back.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Safeguard {
-    Nothing,
-    /// A restore point of these volumes.
-    Point(BTreeSet<String>),
-    Backup,
+/// The data that gets a point before an update begins, so that it can be taken back.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Safeguard {
+    /// The volumes whose replicas keep points.
+    pub(crate) replicated: BTreeSet<String>,
+    /// All other data, which gets a local point.
+    pub(crate) local: Places,
 }
 
 /// Why an update would put data at risk.
@@ -37,11 +39,14 @@ pub(crate) struct Unprotected {
     pub(crate) remedy: String,
 }
 
-/// The places to which some services write, by what can restore each.
+/// The places to which a project writes, by what can restore each.
 #[derive(Default)]
-struct Places {
+struct Written {
     with_points: BTreeSet<String>,
-    only_in_backups: BTreeSet<String>,
+    /// The titles on each node.
+    local: BTreeMap<NodeId, BTreeSet<String>>,
+    /// The paths whose data need not come back.
+    excluded: BTreeSet<String>,
     on_servers: BTreeSet<String>,
 }
 
@@ -75,9 +80,33 @@ impl UpdateScope {
         for service in services_named(state, &self.changed) {
             check_image_volumes(state, service)?;
         }
-        let mut places = Places::default();
+        Safeguard::of(state, &self.stack)
+    }
+}
+
+impl Safeguard {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.replicated.is_empty() && self.local.is_empty()
+    }
+
+    /// Returns true if the service can see some of the data, or change it.
+    pub(super) fn is_mounted_by(&self, spec: &ServiceSpec) -> bool {
+        let task = &spec.task_template;
+        let written = || task.container_spec.mounts.iter().filter_map(data_path);
+        let is_within =
+            |saved: &SavedVolume| written().any(|path| Path::new(saved.title()).starts_with(path));
+        local_mounts(task).any(|mount| self.replicated.contains(&mount.source))
+            || self
+                .local
+                .values()
+                .flatten()
+                .any(|saved| uses_saved(spec, saved) || is_within(saved))
+    }
+
+    pub(super) fn of(state: &State, stack: &str) -> Result<Self, Unprotected> {
+        let mut places = Written::default();
         // A new image may migrate any database of its project, whether or not `depends_on` names that.
-        for service in state.revision_services(&self.stack) {
+        for service in state.revision_services(stack) {
             let listed = service.spec.labels.get(NO_BACKUP_LABEL);
             places.add(state, service, listed.map_or("", String::as_str));
         }
@@ -94,31 +123,58 @@ impl UpdateScope {
                 ),
             });
         }
-        if places.only_in_backups.is_empty() {
-            return Ok(if places.with_points.is_empty() {
-                Safeguard::Nothing
-            } else {
-                Safeguard::Point(places.with_points)
+        let nodes = places.local.keys().filter_map(|node| state.node(node));
+        if let Some(node) = nodes.into_iter().find(|node| node.runs_oldest_version()) {
+            return Err(Unprotected {
+                reason: format!(
+                    "{} runs a version that makes no restore point of its data",
+                    node.display_name()
+                ),
+                remedy: "upgrade that board".to_owned(),
             });
         }
-        let nightly: NightlyBackup = state.record("").unwrap_or_default();
-        let remedy = if nightly.schedule.is_none() {
-            "run `skep backup schedule DEST`, or keep the data in volumes and set \
-             `x-skep-replicate: true`"
-        } else if nightly.is_waiting {
-            // The fleet may be a drill, which must not write to the real fleet's destination.
-            "confirm the restored schedule with `skep backup schedule --now`"
-        } else {
-            return Ok(Safeguard::Backup);
-        };
-        Err(Unprotected {
-            reason: format!(
-                "the data of {} would have neither a restore point nor a new backup",
-                short_list(places.only_in_backups.into_iter())
-            ),
-            remedy: remedy.to_owned(),
+        let local = places.local.iter();
+        let local = local.map(|(node, titles)| (node.clone(), outermost(titles, &places.excluded)));
+        Ok(Self {
+            local: local.collect(),
+            replicated: places.with_points,
         })
     }
+}
+
+/// Describes the volumes and paths with these titles. A directory stands for all below it but the `excluded` paths.
+fn outermost(titles: &BTreeSet<String>, excluded: &BTreeSet<String>) -> Vec<SavedVolume> {
+    let mut all: Vec<SavedVolume> = Vec::new();
+    for title in titles {
+        if !title.starts_with('/') {
+            all.push(SavedVolume {
+                name: title.clone(),
+                ..SavedVolume::default()
+            });
+        } else if !all
+            .iter()
+            .flat_map(|saved| &saved.bound)
+            .any(|above| above.covers(Path::new(title)))
+        {
+            let below = excluded
+                .iter()
+                .filter_map(|path| Path::new(path).strip_prefix(title).ok());
+            let without = below
+                .map(|path| path.display().to_string())
+                .filter(|path| !path.is_empty());
+            let bound = BoundPath {
+                path: title.clone(),
+                without: without.collect(),
+                ..BoundPath::default()
+            };
+            all.push(SavedVolume {
+                name: name_of_path(title),
+                bound: Some(bound),
+                ..SavedVolume::default()
+            });
+        }
+    }
+    all
 }
 
 fn services_named<'a>(
@@ -166,41 +222,58 @@ pub(crate) fn follows_tag(spec: &ServiceSpec) -> bool {
     written.is_none_or(|image| !image.contains('@'))
 }
 
-impl Places {
+impl Written {
     /// `listed` has the targets of the mounts whose data need not come back.
     fn add(&mut self, state: &State, service: &Service, listed: &str) {
         let spec = &service.spec;
         let is_wanted = |mount: &Mount| !lists_target(listed, &mount.target);
+        let tasks = state.assignments_of(&service.id);
+        let tasks: Vec<_> = tasks
+            .filter(|task| task.is_live() || task.revision == service.revision)
+            .collect();
+        let running = tasks
+            .iter()
+            .filter(|task| task.is_live())
+            .filter_map(|task| task.node.clone());
+        let running: BTreeSet<NodeId> = running.collect();
+        let mut titles = BTreeSet::new();
         let mounts = spec.task_template.container_spec.mounts.iter();
         for mount in mounts.filter(|mount| holds_data(mount)) {
-            if let Some(path) = data_path(mount) {
-                let path = is_wanted(mount).then(|| path.to_owned());
-                self.only_in_backups.extend(path);
-            } else if writes_to_server(mount) {
-                let name = is_wanted(mount).then(|| mount.source.clone());
-                self.on_servers.extend(name);
-            }
+            match data_path(mount) {
+                Some(path) if is_wanted(mount) => titles.insert(path.to_owned()),
+                Some(path) => self.excluded.insert(path.to_owned()),
+                None if writes_to_server(mount) && is_wanted(mount) => {
+                    self.on_servers.insert(mount.source.clone())
+                }
+                None => continue,
+            };
         }
-        let mut add_volume = |mount: Option<&Mount>, name: String| {
-            if mount.is_some_and(|mount| !holds_data(mount) || data_path(mount).is_some()) {
-                return;
+        // A stopped service has no task, and only a task has the names that a template gives.
+        let named =
+            local_mounts(&spec.task_template).map(|mount| (Some(mount), mount.source.clone()));
+        let expanded = tasks.iter().flat_map(|task| volumes::all_of(state, task));
+        let expanded = expanded.map(|(mount, volume)| (mount, volume.name));
+        let kept = volumes::data::all_kept_volumes(state, &spec.name).into_iter();
+        for (mount, name) in named
+            .chain(expanded)
+            .chain(kept.map(|name| (None, name.to_owned())))
+        {
+            if name.contains("{{")
+                || mount.is_some_and(|mount| !holds_data(mount) || data_path(mount).is_some())
+            {
+                continue;
             }
             if points::gets_points(state, &name) {
                 self.with_points.insert(name);
             } else if mount.is_none_or(is_wanted) {
-                self.only_in_backups.insert(name);
-            }
-        };
-        // A stopped service has no task, and only a task has the names that a template gives.
-        for mount in local_mounts(&spec.task_template) {
-            if !mount.source.contains("{{") {
-                add_volume(Some(mount), mount.source.clone());
+                titles.insert(name);
             }
         }
-        let tasks = state.assignments_of(&service.id);
-        for task in tasks.filter(|task| task.is_live() || task.revision == service.revision) {
-            for (mount, volume) in volumes::all_of(state, task) {
-                add_volume(mount, volume.name);
+        for title in titles {
+            let mut nodes = volumes::data::nodes_with(state, &spec.name, &title);
+            nodes.extend(running.iter().cloned());
+            for node in nodes {
+                self.local.entry(node).or_default().insert(title.clone());
             }
         }
     }

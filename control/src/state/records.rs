@@ -74,6 +74,12 @@ const POINT_ORDER: RecordKind = RecordKind {
     is_sent_to_nodes: true,
     ..RecordKind::for_managers("point-order", 256 << 10)
 };
+/// The point of a project's data that has no replica, under the project's name.
+const LOCAL_POINT: RecordKind = RecordKind {
+    affects_plans: true,
+    is_sent_to_nodes: true,
+    ..RecordKind::for_managers("local-point", 512 << 10)
+};
 
 /// The swarm's latest upgrade, under the empty ID. Its quota allows 2 kB for each of 1,000 nodes.
 pub(crate) const UPGRADE: RecordKind = RecordKind::for_managers("upgrade", 2 << 20);
@@ -150,9 +156,15 @@ const SITE: RecordKind = RecordKind::for_managers("site", 512 << 10);
 /// The keys that the site has made for itself, under the empty ID. No backup has them.
 pub(crate) const SITE_KEYS: RecordKind = RecordKind::for_managers("site-keys", 1 << 10);
 
-/// The latest restore of a backup, and while that is under way its services, each under the empty ID.
+/// The latest restore, and while that is under way its services, each under the empty ID.
 const RESTORE: RecordKind = RecordKind::for_managers("restore", 6 << 20);
-const RESTORE_PLAN: RecordKind = RecordKind::for_managers("restore-plan", 4 << 20);
+const RESTORE_PLAN: RecordKind =
+    RecordKind::for_managers("restore-plan", data_restore::PLAN_BYTES_MAX);
+/// The tasks that a restore keeps from running, under its ID.
+pub(crate) const RESTORE_HOLD: RecordKind = RecordKind {
+    affects_plans: true,
+    ..RecordKind::for_managers("restore-hold", 6 << 20)
+};
 
 /// Every kind that this version knows. `request/restored_settings.rs` has a row for each.
 pub(crate) const KINDS: &[&RecordKind] = &[
@@ -165,6 +177,8 @@ pub(crate) const KINDS: &[&RecordKind] = &[
     &BUNDLE_PASSPHRASE,
     &RESTORE,
     &RESTORE_PLAN,
+    &RESTORE_HOLD,
+    &LOCAL_POINT,
     &ACCESS_KEY,
     &CA_LINEAGE,
     &ALERT_SETTINGS,
@@ -232,6 +246,8 @@ impl RecordKind {
             &FAILOVER_LOG,
             &RESTORE,
             &RESTORE_PLAN,
+            &RESTORE_HOLD,
+            &LOCAL_POINT,
             &PROMOTION,
             &ADOPTION,
             &IMAGE_UPDATES,
@@ -401,6 +417,10 @@ impl Record for replication::Adoption {
 
 impl Record for replication::PointOrder {
     const KIND: &'static RecordKind = &POINT_ORDER;
+}
+
+impl Record for replication::LocalPoint {
+    const KIND: &'static RecordKind = &LOCAL_POINT;
 }
 
 impl Record for os::OsUpdate {

@@ -1,14 +1,12 @@
 //! Chooses one leader's next step for the updates, and turns its answer into a request.
 //!
-//! Invariant: an update is deployed only just after its check, its fetch and its backup. None of
-//! those is recorded as done, so a new leader takes them again.
+//! Invariant: an update is deployed only just after its check and its fetch. Neither is recorded as done, so
+//! a new leader takes them again.
 
 use super::standing::{Standing, Wait, Wanted, wanted};
-use crate::stack::{Safeguard, UpdateScope};
 use crate::state::State;
 use crate::view::View;
 use skep_model::calendar::UpdatePolicy;
-use skep_model::nightly::NightlyBackup;
 use skep_model::updates::*;
 use skep_model::*;
 use std::collections::BTreeSet;
@@ -24,8 +22,7 @@ const PASSING_FAILURES_MIN: u32 = 2;
 /// An update checks and fetches again if that was longer ago, in ms. The publisher may have withdrawn
 /// the image, or a board may have removed it.
 const FRESH_MS: u64 = 600_000;
-/// A backup serves an update that begins within this many ms.
-const BACKUP_FRESH_MS: u64 = 60_000;
+
 /// The pause before an image is deployed again that has returned without its own fault, in ms.
 const REDEPLOY_MS: u64 = 3_600_000;
 /// How long a project takes no update after one has failed, in ms. Its release would end the failure's
@@ -83,15 +80,8 @@ pub struct Pace {
     /// When the present run of steps began. A check that becomes due after that waits for the next
     /// run, so that short intervals leave time for the updates.
     run_began: Option<Millis>,
-    backup: Option<FreshBackup>,
-    undo_at: Millis,
-}
 
-struct FreshBackup {
-    project: String,
-    images: BTreeSet<String>,
-    backup: NewBackup,
-    ended_at: Millis,
+    undo_at: Millis,
 }
 
 #[derive(Default)]
@@ -178,11 +168,7 @@ impl Pace {
                 return undo(state, project, update).filter(|_| now >= self.undo_at);
             }
         }
-        if let Some(fresh) = self.backup.take()
-            && now.since(fresh.ended_at) <= BACKUP_FRESH_MS
-        {
-            return Some(deploy(&fresh.project, fresh.images, Some(fresh.backup)));
-        }
+
         let wanted = wanted(state);
         self.follow(state, &wanted, now);
         let all = || wanted.iter().zip(&self.images);
@@ -212,14 +198,10 @@ impl Pace {
         // The images of one project often fit only each other, so they go into one release.
         let project = ready.first()?.project;
         let own = ready.iter().filter(|image| image.project == project);
-        let images: BTreeSet<String> = own.map(|image| image.name.to_owned()).collect();
-        if UpdateScope::of(state, project, &images).safeguard(state) != Ok(Safeguard::Backup) {
-            return Some(deploy(project, images, None));
-        }
-        // A request for a backup would call off the one that the owner waits for.
-        let nightly: NightlyBackup = state.record("").unwrap_or_default();
-        (nightly.candidate.is_none() && nightly.answer.is_some())
-            .then(|| work(project, images, UpdateWork::BackUp))
+        Some(deploy(
+            project,
+            own.map(|image| image.name.to_owned()).collect(),
+        ))
     }
 
     /// Gives `self.images` an entry for each of `wanted`, in the same order.
@@ -271,15 +253,7 @@ impl Pace {
             };
             return Some(UpdateRequest::UndoFailed { since, message });
         }
-        if let UpdateAnswer::BackedUp(backup) = answer {
-            self.backup = Some(FreshBackup {
-                project: step.project,
-                images: step.images,
-                backup,
-                ended_at: now,
-            });
-            return None;
-        }
+
         let stage = match step.kind {
             StepKind::Work(UpdateWork::Check { .. }) => Preparation::Check,
             StepKind::Work(UpdateWork::Fetch { .. }) => Preparation::Fetch,
@@ -386,11 +360,11 @@ fn fetch(state: &State, image: &Wanted<'_>, digest: &str) -> Step {
     work(image.project, [image.name.to_owned()].into(), fetch)
 }
 
-fn deploy(project: &str, images: BTreeSet<String>, backup: Option<NewBackup>) -> Step {
+fn deploy(project: &str, images: BTreeSet<String>) -> Step {
     Step {
         project: project.to_owned(),
         images: images.clone(),
-        kind: StepKind::Request(UpdateRequest::Deploy { images, backup }),
+        kind: StepKind::Request(UpdateRequest::Deploy { images }),
         undoes: None,
     }
 }

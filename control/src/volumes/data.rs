@@ -232,6 +232,23 @@ pub(crate) fn holder<'a>(state: &'a State, volume: &str) -> Option<&'a Node> {
     copies.find_map(|copy| state.node(&copy.node))
 }
 
+/// Returns the nodes on which the service with this name has last used a volume or a path.
+pub(crate) fn nodes_with(state: &State, service: &str, title: &str) -> BTreeSet<NodeId> {
+    let mut nodes = if title.starts_with('/') {
+        state
+            .record::<ServiceData>(service)
+            .unwrap_or_default()
+            .nodes
+    } else {
+        holder(state, title)
+            .map(|node| node.id.clone())
+            .into_iter()
+            .collect()
+    };
+    nodes.retain(|node| state.node(node).is_some());
+    nodes
+}
+
 /// Returns true if a service has data on the node that no replica has.
 pub(crate) fn is_held_by(state: &State, node: &NodeId) -> bool {
     let mut volumes = state.records::<VolumeRecord>();

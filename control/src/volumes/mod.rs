@@ -6,6 +6,7 @@
 
 pub(crate) mod damage;
 pub(crate) mod data;
+pub(crate) mod hold;
 pub(crate) mod known;
 pub(crate) mod points;
 mod record;

@@ -1,8 +1,11 @@
 //! Says which restore points a stack's releases have, and which they have missed.
 
 use crate::state::State;
+use crate::state::spec_diff::RevisionComparer;
 use skep_model::stack::{RevisionStatus, StackHistory};
+use skep_model::updates::UpdateStage;
 use skep_model::{STACK_LABEL, Service, replication};
+use std::collections::BTreeSet;
 
 /// Returns true if a volume's options give it a restore point before each release.
 pub(crate) fn gets_points(state: &State, name: &str) -> bool {
@@ -14,13 +17,58 @@ pub(crate) fn gets_points(state: &State, name: &str) -> bool {
     has_place && policy.keep_ms != Some(0) && policy.release.is_some()
 }
 
+/// Returns the services whose tasks stop before a release of these stacks gets its point. `writers` use the data.
+pub(crate) fn stopped_for_point<'a>(
+    state: &'a State,
+    stacks: impl IntoIterator<Item = &'a String>,
+    writers: impl Iterator<Item = &'a Service>,
+) -> BTreeSet<String> {
+    // Such a task would stop before its successor starts anyway, and its last writes would be in no point.
+    let is_replaced = |service: &&Service| {
+        let mut tasks = state.assignments_of(&service.id);
+        super::is_single(service)
+            && super::forbids_overlap(state, service)
+            && tasks.any(|task| {
+                task.is_live() && !RevisionComparer::default().matches(state, service, task)
+            })
+    };
+    let is_isolated = |stack: &&String| {
+        let update = state.current_update(stack);
+        state.isolation(stack).is_some()
+            && update.is_some_and(|update| update.stage == UpdateStage::Deploying)
+    };
+    let isolated = stacks
+        .into_iter()
+        .filter(is_isolated)
+        .flat_map(|stack| state.stack_services(stack));
+    let stopped = writers.filter(is_replaced).chain(isolated);
+    stopped.map(|service| service.spec.name.clone()).collect()
+}
+
 /// Returns why a stack's current revision has not got a restore point that it needs.
 pub(crate) fn missed_point(state: &State, stack: &str) -> Option<String> {
+    let reason = lacking_point(state, stack)?;
+    state
+        .record::<StackHistory>(stack)?
+        .rollout
+        .needs_points
+        .then_some(reason)
+}
+
+/// Returns why the revision that is being deployed has got no restore point.
+pub(crate) fn lacking_point(state: &State, stack: &str) -> Option<String> {
     let mut logs = state.records::<replication::ReleaseLog>().peekable();
-    logs.peek()?;
-    let history: StackHistory = state.record(stack)?;
-    if !history.rollout.needs_points || history.current()?.status != RevisionStatus::Deploying {
+    let local = state.record::<replication::LocalPoint>(stack);
+    if logs.peek().is_none() && local.is_none() {
         return None;
+    }
+    let history: StackHistory = state.record(stack)?;
+    if history.current()?.status != RevisionStatus::Deploying {
+        return None;
+    }
+    let local = local.filter(|point| point.id == history.rollout.since);
+    if let Some(reason) = local.and_then(|point| point.missed) {
+        return Some(format!("its data has no restore point: {reason}"));
     }
     logs.find_map(|(volume, log)| {
         let reason = log.attempt_at(history.rollout.revision)?.missed.as_ref()?;

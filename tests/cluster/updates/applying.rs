@@ -66,18 +66,6 @@ impl Publisher {
         lines.replace('\n', " ")
     }
 
-    /// Mounts one directory of the laptop on the first board, and has the nightly backup go there.
-    fn schedule_backups(&self) {
-        let disk = self.laptop.path("usb");
-        let disk = disk.display();
-        let script = format!("mkdir -p {disk}; mount --bind {disk} /mnt");
-        let pid = self.boards[0].agent_pid().to_string();
-        let command = ["nsenter", "-t", &pid, "-m", "sh", "-ec", &script];
-        self.boards[0].run(&command).ok();
-        self.skep(&format!("backup schedule {PHRASE} n0:/mnt/skep"))
-            .ok();
-    }
-
     fn takes_a_good_image_and_keeps_it(&self) {
         self.wait_for_version("2");
         self.wait_for_text("compose history", "current (update of");
@@ -121,12 +109,7 @@ impl Publisher {
 
         let alert = alerts.iter().rfind(|alert| alert.contains("UpdateFailed"));
         let command = printed_command(alert.unwrap(), "shop");
-        let flags = if command.contains("backup") {
-            PHRASE
-        } else {
-            "--force"
-        };
-        self.run(&format!("{command} {flags}")).ok();
+        self.run(&format!("{command} --force")).ok();
         self.wait_for_version("2");
         assert_eq!(self.sales(), "1 2");
     }
@@ -152,14 +135,15 @@ fn with_restore_points_and_a_new_leader() {
 }
 
 #[test]
-fn with_backups() {
-    let shop = Publisher::open_shop(1, "");
+fn without_replication() {
+    let mut shop = Publisher::open_shop(1, "");
     shop.publish("2", SERVES);
-    shop.wait_for_text("status", "skep backup schedule DEST");
-    shop.wait_for_version("1");
-    shop.schedule_backups();
     shop.takes_a_good_image_and_keeps_it();
-    shop.keeps_the_data_after_a_late_crash(1);
+    shop.takes_a_failed_migration_back(|shop| {
+        shop.boards[0].kill_agent();
+        shop.boards[0].start_agent();
+    });
+    shop.keeps_the_data_after_a_late_crash(2);
 }
 
 #[test]
@@ -189,15 +173,29 @@ services: {app: {image: 'IMAGE', pull_policy: every_5s, stop_signal: KILL}}";
 
 #[test]
 fn no_container_is_replaced_without_its_restore_point() {
+    replaces_no_container_without_room(true);
+}
+
+#[test]
+fn no_container_is_replaced_without_its_local_point() {
+    replaces_no_container_without_room(false);
+}
+
+fn replaces_no_container_without_room(is_replicated: bool) {
     let shop = Publisher::start_with(1, "busybox", |board| board.use_disk(200));
     let project = "x-skep-update: apply
-x-skep-replicate: true
 services: {app: {image: 'IMAGE', pull_policy: every_5s, stop_signal: KILL, volumes: ['data:/data']}}
 volumes: {data: {}}";
-    shop.write("compose.yaml", project);
+    shop.write(
+        "compose.yaml",
+        &format!("x-skep-replicate: {is_replicated}\n{project}"),
+    );
     shop.publish("1", "exec sleep 1d");
     shop.skep("compose up -d --wait").ok();
-    shop.wait_for_text("compose history", "point");
+    shop.wait_for_text(
+        "compose history",
+        if is_replicated { "point" } else { "deployed" },
+    );
     let container = || shop.skep("inspect -f {{.Id}} shop-app-1");
     let before = container();
 

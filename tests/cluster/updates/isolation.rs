@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// `app` and `till` both reach `db` by its name alone. A customer's sale goes through `till`.
 const PROJECT: &str = r##"
 x-skep-update: apply
-x-skep-replicate: {max-pause: 10s}
 x-server: &server
   image: busybox
   restart: always
@@ -35,14 +34,29 @@ volumes: {data: {}}
 const SERVES: &str = "mkdir -p /www; echo open >/www/index.html; exec httpd -f -h /www";
 
 impl Publisher {
-    fn with_till(first_script: &str) -> Self {
-        let shop = Self::start(1, "busybox");
+    /// `data` is the source of the database's mount.
+    fn open_till(self, first_script: &str, data: &str, is_replicated: bool) -> Self {
+        let shop = self;
         shop.skep(&format!("load -q -i {}", sample("busybox").display()))
             .ok();
-        shop.write("compose.yaml", PROJECT);
+        let replication = if is_replicated {
+            "x-skep-replicate: {max-pause: 10s}"
+        } else {
+            ""
+        };
+        shop.write(
+            "compose.yaml",
+            &format!(
+                "{replication}{}",
+                PROJECT.replace("'data:", &format!("'{data}:"))
+            ),
+        );
         shop.publish("1", first_script);
         shop.skep("compose up -d --wait").ok();
-        shop.wait_for_text("compose history", "point");
+        shop.wait_for_text(
+            "compose history",
+            if is_replicated { "point" } else { "deployed" },
+        );
         shop
     }
 
@@ -61,8 +75,25 @@ impl Publisher {
 }
 
 #[test]
-fn a_failed_migration_goes_back_and_every_confirmed_sale_stays() {
-    let shop = Publisher::with_till(SERVES);
+fn a_failed_migration_goes_back_from_a_replicated_volume() {
+    let shop = Publisher::start(1, "busybox").open_till(SERVES, "data", true);
+    every_confirmed_sale_stays(&shop);
+    let displaced = shop.run("skep volume export shop_data.before-restore-1 | tar -xO ./rows");
+    assert!(displaced.ok().contains("migrated"), "{displaced}");
+}
+
+#[test]
+fn a_failed_migration_goes_back_from_a_directory_of_the_board() {
+    let shop = Publisher::start(1, "busybox");
+    let dir = shop.boards[0].dir().join("sales");
+    fs::create_dir(&dir).unwrap();
+    let shop = shop.open_till(SERVES, &dir.to_string_lossy(), false);
+    every_confirmed_sale_stays(&shop);
+    let displaced = fs::read_to_string(dir.with_file_name("sales.before-restore-1").join("rows"));
+    assert!(displaced.unwrap().contains("migrated"));
+}
+
+fn every_confirmed_sale_stays(shop: &Publisher) {
     let is_closing = AtomicBool::new(false);
     let ledger = std::thread::scope(|scope| {
         let customer = scope.spawn(|| {
@@ -100,14 +131,12 @@ fn a_failed_migration_goes_back_and_every_confirmed_sale_stays() {
         ledger.len()
     );
     assert!(!rows.contains(&"migrated"));
-    let displaced = shop.run("skep volume export shop_data.before-restore-1 | tar -xO ./rows");
-    assert!(displaced.ok().contains("migrated"), "{displaced}");
 }
 
 #[test]
 fn a_project_that_needs_its_network_runs_again_and_is_not_isolated_twice() {
     let calls_out = format!("ping -c 1 -W 1 10.77.0.1; {SERVES}");
-    let shop = Publisher::with_till(&calls_out);
+    let shop = Publisher::start(1, "busybox").open_till(&calls_out, "data", false);
     shop.publish("2", &calls_out);
     shop.wait_for_text("status", "the old image fails without a network too");
     shop.wait_for_version("1");

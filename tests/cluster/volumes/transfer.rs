@@ -222,7 +222,7 @@ fn an_import_replaces_all_files_or_none() {
         "skep run -d --name reader -v data:/data:ro busybox sleep 1d",
     )
     .ok();
-    assert_fails(import, "came into use");
+    assert_fails(import, "container reader mounts it");
     sh(&node, "skep volume import -f data new.tar").fails_with("container reader mounts it");
     sh(&node, "skep kill reader").ok();
     let import = begin_import(&node);
@@ -361,13 +361,31 @@ fn a_services_volume_is_restored_through_a_manager() {
     assert_eq!(task_rows(&cluster[1]), "good");
     sh(manager, "skep volume export data -o a.tar").ok();
     sh(&cluster[1], "echo bad > $V/data/_data/rows").ok();
-    sh(manager, "skep volume import -f data a.tar").fails_with("node n1: volume data is in use");
-    sh(manager, "skep service scale -d db=0").ok();
-    until("the task is being stopped", || {
+    sh(manager, "skep volume import data a.tar").fails_with("add --force");
+    sh(manager, "echo no tar | skep volume import -f data -").fails_with("nothing was imported");
+    assert_eq!(task_rows(&cluster[1]), "bad");
+    // The leader stops the service for the exchange, keeps what it has written, and starts it again.
+    sh(manager, "skep volume import -f data a.tar").ok();
+    assert_eq!(task_rows(&cluster[1]), "good");
+    assert_eq!(
+        sh(
+            manager,
+            "skep volume export data.before-restore-1 | tar -xO ./rows"
+        )
+        .ok(),
+        "bad"
+    );
+    sh(&cluster[1], "echo bad > $V/data/_data/rows").ok();
+    let kills = || {
         sh(&cluster[1], "skep events --since 10m --until 0s")
             .out
-            .contains("container kill")
-            .then_some(())
+            .matches("container kill")
+            .count()
+    };
+    let kills_before = kills();
+    sh(manager, "skep service scale -d db=0").ok();
+    until("the task is being stopped", || {
+        (kills() > kills_before).then_some(())
     });
     sh(
         manager,
@@ -396,10 +414,9 @@ fn a_services_volume_is_restored_through_a_manager() {
                 .contains(&format!("--worker-access {access}"))
                 .then_some(())
         });
-        for (method, route) in [("GET", "data/export"), ("POST", "other/import")] {
-            let reply = worker.api(method, &format!("/skep/v1/volumes/{route}?node=n1"), None);
-            assert_eq!(reply.status, 403, "{}", reply.text);
-        }
+        let reply = worker.api("GET", "/skep/v1/volumes/data/export?node=n1", None);
+        assert_eq!(reply.status, 403, "{}", reply.text);
+        sh(worker, "skep volume import --node n1 other a.tar").fails_with("--worker-access");
         sh(
             worker,
             "skep volume import -f own a.tar; skep volume export own --node n2 -o b.tar",

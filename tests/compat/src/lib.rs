@@ -138,8 +138,17 @@ pub fn value(name: &str, current: &impl Serialize) {
 /// fields.
 #[track_caller]
 pub fn rewritten(name: &str, stored: &[u8], current: &[u8]) {
+    rewritten_without(name, stored, current, &[]);
+}
+
+/// Like [`rewritten`], but fields with the `retired` names may be gone.
+#[track_caller]
+pub fn rewritten_without(name: &str, stored: &[u8], current: &[u8], retired: &[&str]) {
     match [stored, current].map(serde_json::from_slice::<Value>) {
-        [Ok(stored), Ok(current)] => assert_keeps(name, &stored, &current),
+        [Ok(mut stored), Ok(current)] => {
+            remove_fields(&mut stored, retired);
+            assert_keeps(name, &stored, &current);
+        }
         _ => assert_eq!(current, stored, "{name}: the encoding changed"),
     }
 }

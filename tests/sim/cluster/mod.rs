@@ -58,6 +58,7 @@ mod owner;
 mod params;
 mod releases;
 mod replication;
+mod restores;
 mod rollouts;
 mod safety;
 mod slow_disks;

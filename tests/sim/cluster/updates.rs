@@ -1,7 +1,7 @@
 //! Publishes good and bad images to a project that updates itself, while its leaders fail.
 //!
-//! - No update begins without a backup by the same leader, and no digest is deployed twice.
-//! - The data never goes back by itself, because nothing isolates it.
+//! - No digest is deployed twice.
+//! - The data goes back only in isolation, and any leader finishes that.
 //! - The project ends on the last good image.
 
 use super::operators::Subject;
@@ -9,10 +9,12 @@ use super::params::Params;
 use super::releases::Owner;
 use super::{Cluster, Rng};
 use crate::replay;
-use skep_control::engine::Request;
+use skep_control::engine::{Input, Request};
 use skep_control::updates::{Pace, StepKind};
 
-use skep_model::nightly::{Night, NightlyBackup, NightlyRequest, Schedule};
+use skep_model::replication::{
+    CopyReports, LocalPoint, OrderProgress, PointOrder, PointSource, RestoreRequest, StorageNotes,
+};
 use skep_model::stack::{StackDeploy, StackRequest};
 use skep_model::updates::*;
 use skep_model::*;
@@ -53,15 +55,14 @@ fn project(digest: &str) -> StackDeploy {
     }
 }
 
-/// Stands in for the leader's agent, the registry and the backups.
+/// Stands in for the leader's agent, the registry and the disks.
 struct Updater {
     owner: Owner,
     pace: Pace,
     /// The leader that `pace` belongs to, by its number and its term.
     leadership: (usize, u64),
     published: String,
-    /// The digest in the backup, if the present leader has made one since the last update.
-    new_backup: Option<String>,
+
     deployed: BTreeSet<String>,
 }
 
@@ -90,14 +91,14 @@ impl Updater {
 
     fn tick(&mut self) {
         self.owner.cluster.run(STEP_MS);
-
+        self.copy_data();
         let leader = self.owner.leader();
+        self.owner.cluster.take_restore_step(leader);
         let cluster = &self.owner.cluster;
         let view = cluster.view_of(leader).unwrap();
         let leadership = (leader, view.log_position().term);
         if std::mem::replace(&mut self.leadership, leadership) != leadership {
             self.pace = Pace::default();
-            self.new_backup = None;
         }
         let now = cluster.nodes[leader].clock(cluster.now);
         let Some(step) = self.pace.next(view, now, WallTime(0)) else {
@@ -113,12 +114,15 @@ impl Updater {
     }
 
     fn deploy(&mut self, request: UpdateRequest) -> UpdateAnswer {
-        self.new_backup.take().expect("a new backup");
         if !self.request(request) {
             return UpdateAnswer::failed("the leader has not taken it".into());
         }
         let running = self.running();
-        assert!(self.deployed.insert(running), "a digest is tried again");
+        let record: ProjectUpdates = self.owner.state().record(PROJECT).unwrap();
+        assert!(
+            self.deployed.insert(running),
+            "a digest is tried again: {record:?}"
+        );
         UpdateAnswer::Done
     }
 
@@ -132,31 +136,50 @@ impl Updater {
                 drawback: None,
                 running,
             }),
-            UpdateWork::BackUp => {
-                self.new_backup = Some(self.running());
-                UpdateAnswer::BackedUp(NewBackup::default())
-            }
+
             UpdateWork::Fetch { .. } => UpdateAnswer::Done,
-            UpdateWork::ReturnToPoint { .. } => panic!("users may have written"),
+            UpdateWork::ReturnToPoint { revision, point } => self.return_to_point(revision, point),
         }
     }
 
-    fn schedule_backups(&mut self) {
-        let set = NightlyRequest::Set(Schedule {
-            destination: "/mnt/usb".into(),
-            passphrase: "correct horse".into(),
-            ..Schedule::default()
-        });
-        assert!(self.submit(Request::Nightly(Box::new(set))));
-        let record: NightlyBackup = self.owner.state().record("").unwrap();
-        let end = NightlyRequest::End {
-            asked: record.asked,
-            night: Night {
-                stored: Some("1.1".into()),
-                ..Night::default()
-            },
+    /// Does each node's part in the orders for local points.
+    fn copy_data(&mut self) {
+        let cluster = &mut self.owner.cluster;
+        for n in 0..cluster.nodes.len() {
+            let Some(view) = cluster.view_of(n) else {
+                continue;
+            };
+            let orders = view.node_records_of::<PointOrder>().into_values();
+            let done = orders.map(|order| OrderProgress {
+                order: order.id,
+                stage: order.stage,
+                ..OrderProgress::default()
+            });
+            let notes = StorageNotes {
+                local_points: done.collect(),
+                ..StorageNotes::default()
+            };
+            cluster.input(n, Input::Notes(notes));
+            cluster.input(n, Input::Copies(CopyReports::new()));
+        }
+    }
+
+    fn return_to_point(&mut self, revision: u64, point: String) -> UpdateAnswer {
+        let state = self.owner.state();
+        let record: ProjectUpdates = state.record(PROJECT).unwrap();
+        assert!(record.isolation.is_some(), "users may have written");
+        let local: LocalPoint = state.record(PROJECT).unwrap();
+        let holder = local.places.into_keys().next().unwrap();
+        let (step, _) = skep_control::stack::rollback_step(state, PROJECT, Some(revision)).unwrap();
+        let request = RestoreRequest {
+            sources: [("shop_data".to_owned(), PointSource { point, holder })].into(),
+            rollback: Some(step),
+            keeps_files: true,
         };
-        assert!(self.submit(Request::Nightly(Box::new(end))));
+        if self.submit(Request::RestorePoints(request)) {
+            return UpdateAnswer::Done;
+        }
+        UpdateAnswer::failed("the leader has not taken it".into())
     }
 }
 
@@ -171,12 +194,11 @@ fn an_update_ends_on_a_good_image_whichever_leader_fails() {
             pace: Pace::default(),
             leadership: (0, 0),
             published: good.clone(),
-            new_backup: None,
 
             deployed: BTreeSet::new(),
         };
         assert!(updater.owner.deploy(&project(&good)));
-        updater.schedule_backups();
+
         updater.owner.cluster.run(30_000);
         for round in 1..=3 {
             updater.published = match updater.owner.cluster.rng.below(3) {
@@ -198,7 +220,8 @@ fn an_update_ends_on_a_good_image_whichever_leader_fails() {
             let history = updater.owner.history();
             assert_eq!(updater.running(), good, "{history:?}");
             let record: ProjectUpdates = updater.owner.state().record(PROJECT).unwrap();
-            assert!(record.images["app"].tried.contains(&updater.published));
+            let tried = &record.images["app"].tried;
+            assert!(tried.contains(&updater.published), "{record:?}");
         }
     });
 }

@@ -1,22 +1,21 @@
 //! Lists and verifies a volume's restore points, and returns to one.
 
-use crate::leader;
+use crate::restore::handover;
 use skep_client::Answer as _;
 use skep_client::Client;
 use skep_client::filters::Filters;
-use skep_client::wait::{self, Wait};
+use skep_client::wait::Wait;
 use skep_console::exit::{CliResult, Exit};
 use skep_console::notices;
 use skep_console::prompt;
-use skep_console::text::printable;
 use skep_console::time::Timestamp;
 use skep_model::STACK_LABEL;
+use skep_model::data_report::describe_title;
+use skep_model::data_restore::DataRestore;
 use skep_model::replication::RestorePoint;
-use skep_types::replication::{PointList, Restore, RestoreStatus, Restoring};
-use std::collections::BTreeSet;
+use skep_types::replication::{PointList, Restore, Restoring};
 use std::time::Duration;
 
-const POLL: Duration = Duration::from_millis(50);
 /// The leader gives a point up after ten minutes.
 const POINT_WAIT: Duration = Duration::from_secs(660);
 
@@ -66,7 +65,8 @@ pub fn begin(client: &Client, mut request: Restore, force: bool) -> CliResult<Re
     }
     for (volume, point) in &planned.points {
         notices::note(format!(
-            "Volume {volume} returns to point {} ({}), and loses the writes since {}.",
+            "The data in {} returns to point {} ({}), and loses the writes since {}.",
+            describe_title(volume),
             point.label.name,
             point.label.cause,
             changed_at(point)
@@ -74,9 +74,7 @@ pub fn begin(client: &Client, mut request: Restore, force: bool) -> CliResult<Re
     }
     planned.notes.iter().cloned().for_each(notices::notify);
     warn_of_other_users(client, &request.stack, &planned);
-    for place in unreplicated_data(client, &request.stack) {
-        notices::warn(format!("{place} is not replicated, so it stays as it is"));
-    }
+
     let question = "Its containers stop meanwhile, and its present state is kept. Are you sure you want to continue?";
     prompt::confirm(force, question)
         .map_err(|_| Exit::failure("nothing was restored: answer y, or use --force"))?;
@@ -107,75 +105,7 @@ fn warn_of_other_users(client: &Client, stack: &str, planned: &Restoring) {
     }
 }
 
-/// Returns the paths and local volumes of a stack.
-fn unreplicated_data(client: &Client, stack: &str) -> BTreeSet<String> {
-    if stack.is_empty() {
-        return BTreeSet::new();
-    }
-    let places = client
-        .data_places()
-        .or_unchecked("which directories do not go back")
-        .unwrap_or_default();
-    let locations = client
-        .volume_locations()
-        .or_unchecked("which volumes do not go back")
-        .unwrap_or_default();
-    let prefix = format!("{stack}_");
-    let paths = places
-        .paths
-        .into_iter()
-        .filter(|place| place.stack == stack && place.is_in_use);
-    let local = locations.into_iter().filter(|location| {
-        !location.is_replicated
-            && location
-                .services
-                .iter()
-                .any(|name| name.starts_with(&prefix))
-    });
-    let local = local.map(|location| format!("volume {}", location.name));
-    paths
-        .map(|place| printable(&place.path).to_string())
-        .chain(local)
-        .collect()
-}
-
-/// Waits until the volumes have their points' files. The leader goes on without this client.
-pub fn follow(client: &Client, restoring: &Restoring) -> CliResult {
-    let mut shown = String::new();
-    let mut failures = Vec::new();
-    for volume in restoring.points.keys() {
-        let mut answered = wait::now();
-        let outcome = Wait::every(POLL).until_done(|_| {
-            let stage = match client.point_restore_status(volume, &restoring.order) {
-                Ok(RestoreStatus {
-                    outcome: Some(outcome),
-                    ..
-                }) => return Ok(Some(outcome)),
-                Ok(RestoreStatus { stage, .. }) => {
-                    answered = wait::now();
-                    format!("Waiting: {stage}")
-                }
-                Err(error) if !leader::may_return(client, &error, answered) => {
-                    return Err(Exit::failure(format!(
-                        "the outcome is unknown: see `skep volume points {volume}`: {error}"
-                    )));
-                }
-                Err(error) => format!("Waiting for the leader: {error}"),
-            };
-            if stage != shown {
-                notices::progress(&stage);
-                shown = stage;
-            }
-            Ok(None)
-        })?;
-        if outcome.is_restored {
-            notices::note(format!("Restored volume {volume}. {}", outcome.message))
-        } else {
-            failures.push(format!(
-                "volume {volume} was not restored: {}",
-                outcome.message
-            ))
-        }
-    }
-    Exit::from_failures(failures)
+/// Waits until the data has its points' files, and the stack its revision. The leader goes on without this client.
+pub fn follow(client: &Client, restoring: &Restoring) -> CliResult<DataRestore> {
+    handover::wait_for_end(client, restoring.id)
 }

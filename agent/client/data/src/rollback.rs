@@ -159,16 +159,10 @@ impl Rollback<'_> {
             ..Restore::default()
         };
         let restoring = points::begin(client, request, self.is_forced)?;
-        points::follow(client, &restoring).map_err(|Exit { message, .. }| {
-            if restoring.is_atomic {
-                return Exit::failure(format!("stack {name} was not rolled back: {message}"));
-            }
-            // Without a number, a second rollback would undo this one.
-            Exit::failure(format!(
-                "the services of {name} are rolled back, but {message}; to try again, name the \
-                 revision from \"stack history {name}\""
-            ))
-        })?;
-        Ok(restoring.report)
+        let mut restore =
+            points::follow(client, &restoring).map_err(|Exit { message, .. }| {
+                Exit::failure(format!("stack {name} was not rolled back: {message}"))
+            })?;
+        Ok(restore.reports.remove(name).unwrap_or_default())
     }
 }

@@ -2,29 +2,29 @@
 //!
 //! Invariant: an output file gets its name only after the node has confirmed the archive.
 
-use crate::leader::wait_for_report;
+use crate::restore::import::Import;
 use crate::source::BackupFile;
-use crate::{copies, points, restore};
+use crate::{copies, points};
 use skep_client::Client;
-use skep_client::routes::volume_transfers::{
-    ExportVolumeOptions, HolderOptions, ImportVolumeOptions,
-};
-use skep_client::wait::Wait;
+use skep_client::routes::volume_transfers::{ExportVolumeOptions, HolderOptions};
 use skep_console::draft::{self, Draft};
 use skep_console::exit::{CliResult, Exit};
 use skep_console::meter::Meter;
-use skep_console::notices;
 use skep_console::{files, stdcopy, sys, term};
 use skep_types::volume_transfer::{DATA_STREAM, ExportStatus, Holder};
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::time::Duration;
 
 /// Maximum size of a frame. A node sends about 128 KiB in each.
 const FRAME_BYTES_MAX: usize = 4 << 20;
-/// How long, and at which interval, an import waits for a container that is being stopped.
-const STOP_TIMEOUT: Duration = Duration::from_secs(300);
-const STOP_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Clone, Copy, Default)]
+pub struct ImportVolumeOptions<'a> {
+    pub node: &'a str,
+    pub force: bool,
+    /// `FROM:TO`, or empty to take the whole archive.
+    pub moved: &'a str,
+}
 
 pub struct ExportOptions<'a> {
     pub volume: &'a str,
@@ -183,7 +183,7 @@ pub fn import(
     options: ImportVolumeOptions<'_>,
     is_quiet: bool,
 ) -> CliResult<Imported> {
-    let holder = wait_until_unused(client, name, options)?;
+    let holder = import_holder(client, name, options.node)?;
     let mut meter = Meter::new(is_quiet);
     // On Windows, a pipe may have no metadata.
     meter.set("Sending", 0, file.metadata().map_or(0, |found| found.len()));
@@ -191,19 +191,17 @@ pub fn import(
         file,
         meter: meter.clone(),
     });
-    let sent = client.import_volume(
+    let import = Import {
+        client,
         name,
-        ImportVolumeOptions {
-            node: &holder.node_id,
-            ..options
-        },
-        upload,
-    );
-    let bytes = meter.bytes();
-    meter.finish();
-    sent?;
-    // A client that cannot ask a leader cannot deploy either, so it has nothing to wait for.
-    let _ = wait_for_report(client, name, &holder);
+        holder: &holder,
+        is_forced: options.force,
+    };
+    let mut bytes = 0;
+    import.archive(upload, options.moved, || {
+        bytes = meter.bytes();
+        meter.finish();
+    })?;
     Ok(Imported { holder, bytes })
 }
 
@@ -214,38 +212,26 @@ pub fn import_from_backup(
     file: &BackupFile,
     options: ImportVolumeOptions<'_>,
 ) -> CliResult<Holder> {
-    let holder = wait_until_unused(client, name, options)?;
-    restore::import_volume(client, name, file, &holder, options.force)?;
-    // As in `import`, the node need not be in a swarm.
-    let _ = wait_for_report(client, name, &holder);
+    let holder = import_holder(client, name, options.node)?;
+    let import = Import {
+        client,
+        name,
+        holder: &holder,
+        is_forced: options.force,
+    };
+    import.backup(file)?;
     Ok(holder)
 }
 
-fn wait_until_unused(
-    client: &Client,
-    name: &str,
-    options: ImportVolumeOptions<'_>,
-) -> CliResult<Holder> {
-    let options = HolderOptions {
-        node: options.node,
-        is_import: true,
-        force: options.force,
-    };
-    let mut shown = String::new();
-    let unused = Wait::every(STOP_INTERVAL)
-        .timeout(STOP_TIMEOUT)
-        .until(|_| {
-            let holder = find_holder(client, name, options)?;
-            if holder.wait_reason.is_empty() {
-                return Ok(Some(holder));
-            }
-            if holder.wait_reason != shown {
-                shown = holder.wait_reason;
-                notices::progress(format!("Waiting: {shown}"));
-            }
-            Ok(None)
-        })?;
-    unused.or_fail(|| format!("{shown}: import again after that"))
+fn import_holder(client: &Client, name: &str, node: &str) -> CliResult<Holder> {
+    find_holder(
+        client,
+        name,
+        HolderOptions {
+            node,
+            is_import: true,
+        },
+    )
 }
 
 struct Upload {

@@ -1,6 +1,5 @@
 //! Takes one step of an automatic update, in the process that the leader starts for it.
 
-use crate::nightly::schedule;
 use crate::{leader_job, points};
 use skep_bundle::specs::Prefetch;
 use skep_client::Client;
@@ -11,7 +10,7 @@ use skep_deploy::sources::node_registries;
 use skep_deploy::stale::{Depth, TagCheck};
 use skep_images::{Kind, Reference};
 
-use skep_model::updates::{ImageSource, NewBackup, Sighting, UpdateAnswer, UpdateWork};
+use skep_model::updates::{ImageSource, Sighting, UpdateAnswer, UpdateWork};
 use skep_registry::{Login, RegistryFailure};
 use skep_types::replication::Restore;
 use skep_types::updates::UpdateJob;
@@ -46,7 +45,6 @@ fn work(client: &Client, project: &str, work: UpdateWork) -> CliResult<UpdateAns
             digest,
             boards,
         } => fetch(client, &source, &digest, &boards)?,
-        UpdateWork::BackUp => return back_up(client).map(UpdateAnswer::BackedUp),
         UpdateWork::ReturnToPoint { revision, point } => {
             if point.is_empty() {
                 return Err(Exit::failure("the update's restore point is not recorded"));
@@ -130,16 +128,4 @@ fn fetch(
         progress::show_on_stderr(lines, true)?;
     }
     Ok(())
-}
-
-fn back_up(client: &Client) -> CliResult<NewBackup> {
-    let (location, night) = schedule::back_up_now(client)?;
-    match (night.stored, night.failure) {
-        (Some(name), None) => Ok(NewBackup { name, location }),
-        // An incomplete backup may lack just the data that the update would spoil.
-        (_, failure) => Err(Exit::failure(format!(
-            "the backup to {location} has failed: {}",
-            failure.unwrap_or_default()
-        ))),
-    }
 }

@@ -5,6 +5,7 @@ use crate::timeline::{Project, StackPoints};
 use skep_backend::{Peers, Replicas};
 use skep_base::error::{Error, Result};
 use skep_model::Notice;
+use skep_model::data_report::describe_title;
 use skep_model::replication::{PointOrder, ReleaseStep, RestorePoint, Rollback};
 use skep_types::backup::RESTORE_SOURCE;
 use skep_types::replication::{PointList, Restore};
@@ -27,17 +28,30 @@ pub(crate) async fn choose<B: Peers + Replicas>(node: &B, request: &Restore) -> 
     let project = node.view(move |view| {
         // The point that is being made may be the right one, so no choice can be made before it.
         let mut orders = view.state().records::<PointOrder>().map(|(_, order)| order);
-        match orders.find(|order| !order.is_restore() && order.stacks.contains(&stack)) {
+        match orders.find(|order| order.sources.is_empty() && order.stacks.contains(&stack)) {
             Some(order) => Err(Error::busy(format!("skep is {}", order.describe()))),
             None => Ok(Project::read(view, stack)),
         }
     });
     let project = project.await?;
-    if request.is_instant {
-        for_instant(node, &project, &request.point).await
+    let mut choice = if request.is_instant {
+        for_instant(node, &project, &request.point).await?
     } else {
-        for_revision(node, &project, request).await
-    }
+        for_revision(node, &project, request).await?
+    };
+    let staying = project
+        .unreplicated_places()
+        .filter(|title| !choice.points.contains_key(*title));
+    let notes: Vec<String> = staying
+        .map(|title| {
+            format!(
+                "{} is not replicated, so it stays as it is",
+                describe_title(title)
+            )
+        })
+        .collect();
+    choice.notes.extend(notes.into_iter().map(Notice::warning));
+    Ok(choice)
 }
 
 fn missing(list: &PointList, what: String) -> Error {
@@ -74,6 +88,8 @@ async fn for_instant<B: Peers + Replicas>(
     for (volume, list) in &all.lists {
         if let Some(point) = find(list, name) {
             choice.points.insert(volume.clone(), point);
+        } else if project.unreplicated_places().any(|title| title == volume) {
+            continue;
         } else if list.warnings.is_empty() {
             let note =
                 format!("volume {volume} has no point of that instant, so it stays as it is");
@@ -117,12 +133,7 @@ async fn for_instant<B: Peers + Replicas>(
             choice.notes.insert(Notice::note(note));
         }
     }
-    // The client finds the other data through the services.
-    if !project.has_services {
-        let places = project.unreplicated_places();
-        let notes = places.map(|place| format!("{place} is not replicated, so it stays as it is"));
-        choice.notes.extend(notes.map(Notice::warning));
-    }
+
     Ok(choice)
 }
 
@@ -145,6 +156,25 @@ fn check_no_restore_between(project: &Project, step: &ReleaseStep) -> Result<()>
     )))
 }
 
+/// Returns the local point with this name. Without a name, it must be from just before the release that is undone.
+fn local_points(
+    project: &Project,
+    step: &ReleaseStep,
+    name: &str,
+) -> BTreeMap<String, RestorePoint> {
+    let rollout = &project.history.rollout;
+    let is_undone = |release: &ReleaseStep| {
+        release.from == step.to
+            && (rollout.revision == release.to || rollout.rolled_back_from == Some(release.to))
+    };
+    let mut points = project.local_points();
+    points.retain(|_, point| match name {
+        "" => point.label.release.as_ref().is_some_and(is_undone),
+        name => point.label.name == name,
+    });
+    points
+}
+
 async fn for_revision<B: Peers + Replicas>(
     node: &B,
     project: &Project,
@@ -164,13 +194,17 @@ async fn for_revision<B: Peers + Replicas>(
     if request.point.is_empty() {
         check_no_restore_between(project, &step)?;
     }
-    if volumes.is_empty() {
+    let mut choice = Choice {
+        points: local_points(project, &step, &request.point),
+        ..Choice::default()
+    };
+    if volumes.is_empty() && choice.points.is_empty() {
         return Err(Error::invalid(format!(
             "revision {target} of stack {} has no replicated volume, and so no restore points: leave out --with-data",
             step.stack
         )));
     }
-    let mut choice = Choice::default();
+    let volumes = &volumes - &choice.points.keys().cloned().collect();
     for volume in &volumes - &dropped {
         let list = gather(node, &volume).await?;
         let name = volume.clone();

@@ -8,12 +8,9 @@ use skep_backend::{Peers, Replicas, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_control::engine::Contact;
 use skep_model::NodeId;
-use skep_model::replication::{
-    PointOrder, PointPolicy, PointSource, RestorePoint, RestoreRequest, VolumeRequest,
-};
+use skep_model::replication::{PointSource, RestorePoint, RestoreRequest, VolumeRequest};
 use skep_types::replication::{
-    POINTS_PATH, PointCheck, PointList, RESTORE_PATH, Restore, RestoreStatus, Restoring,
-    VERIFY_POINTS_PATH,
+    POINTS_PATH, PointCheck, PointList, RESTORE_PATH, Restore, Restoring, VERIFY_POINTS_PATH,
 };
 use skep_units::percent_encode;
 use std::collections::BTreeSet;
@@ -32,7 +29,6 @@ pub(crate) fn routes<B: Peers + Replicas>(router: &mut Router<B>) {
         router.get(POINTS_PATH, list);
         router.post(VERIFY_POINTS_PATH, verify);
         router.post(RESTORE_PATH, restore);
-        router.get(RESTORE_PATH, status);
     });
     router.with_target(RouteTarget::AnyNode, |router| {
         router.get(OWN_POINTS_PATH, own_points);
@@ -210,48 +206,12 @@ async fn restore<B: Peers + Replicas>(mut call: Call<B>) -> Result<Reply> {
     let mut reply = Restoring {
         points: choice.points,
         notes: choice.notes.into_iter().collect(),
-        is_atomic: true,
+
         revision: request.rollback.as_ref().map(|step| step.to),
         ..Restoring::default()
     };
     if !body.dry_run {
-        let (order, report) = node.restore_volumes(request).await?;
-        reply.order = order.to_string();
-        reply.report = report;
+        reply.id = node.restore_volumes(request).await?;
     }
     Ok(response::json(&reply))
-}
-
-async fn status<B: SwarmView>(call: Call<B>) -> Result<Reply> {
-    let name = call.query.text("name").to_owned();
-    let id: u64 = call
-        .query
-        .text("order")
-        .parse()
-        .map_err(|_| Error::invalid("invalid order: give the one of the restore's reply"))?;
-    let status = call.node.view(move |view| {
-        let state = view.state();
-        if let Some((_, order)) = state
-            .records::<PointOrder>()
-            .find(|(_, order)| order.id == id && order.failure.is_none())
-        {
-            return Ok(RestoreStatus {
-                stage: order.describe(),
-                outcome: None,
-            });
-        }
-        let outcome = state
-            .record::<PointPolicy>(&name)
-            .and_then(|policy| policy.last_restore);
-        match outcome.filter(|outcome| outcome.order == id) {
-            None => Err(Error::not_found(format!(
-                "volume {name} has been removed or restored again since"
-            ))),
-            outcome => Ok(RestoreStatus {
-                stage: String::new(),
-                outcome,
-            }),
-        }
-    });
-    Ok(response::json(&status.await?))
 }

@@ -1,13 +1,12 @@
-//! The routes that export and import the volume of any node. The receiving node finds the holder,
+//! The routes that find, export and remove the volume of any node. The receiving node finds the holder,
 //! and relays the stream. The holder refuses a restricted worker, as for every route.
 
 use crate::http::request::Call;
 use crate::http::response::{self, MULTIPLEXED_STREAM, Reply};
 use crate::http::router::Router;
 use crate::http::stdcopy::frame_with_type;
-use crate::images::blocking_io::BodyReader;
 use crate::proxy;
-use skep_backend::{ExportItem, MovedDirectory, Peers, Replicas, System, VolumeArchive, Volumes};
+use skep_backend::{ExportItem, Peers, Replicas, System, Volumes};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::Contact;
 use skep_model::NodeId;
@@ -17,7 +16,6 @@ use skep_types::volume::{LOCATIONS_PATH, Location};
 use skep_types::volume_transfer::{DATA_STREAM, ExportStatus, Holder, STATUS_STREAM};
 use skep_units::percent_encode;
 use smol::stream::StreamExt as _;
-use std::path::{Component, Path};
 use std::time::Duration;
 
 /// Timeout for the head of the holder's response.
@@ -30,29 +28,22 @@ pub(crate) fn routes<B: Peers + Replicas + System + Volumes>(router: &mut Router
     router.get("/skep/v1/volumes/{name}/holder", holder);
     router.get("/skep/v1/volumes/{name}/export", export);
     router.get("/skep/v1/volumes/{name}/export-point", export_point);
-    router.post("/skep/v1/volumes/{name}/import", import);
     router.post("/skep/v1/volumes/{name}/remove", remove);
 }
 
-/// Names the node, and fails if it would refuse the export or, with `import`, the import.
+/// Names the node for an export, and fails if that lacks the volume. With `import`, it need not have it.
 async fn holder<B: Peers + Replicas + System + Volumes>(call: Call<B>) -> Result<Reply> {
     let node = &call.node;
     let name = call.param("name");
     let is_import = call.query.flag("import");
-    let force = call.query.flag("force");
     let (mut holder, contact) = find(&call).await?;
     match contact {
         Some(contact) => {
-            let uri = uri(name, &format!("holder?import={is_import}&force={force}"));
+            let uri = uri(name, &format!("holder?import={is_import}"));
             let checked = proxy::get_json::<B, Holder>(node, &contact, &uri, TIMEOUT).await;
-            let checked = checked.map_err(|error| remote_error(node, name, &holder, error))?;
-            holder.wait_reason = checked.wait_reason;
+            checked.map_err(|error| remote_error(node, name, &holder, error))?;
         }
-        None if is_import => match node.volume_import(name, force, None).await {
-            Err(error) if error.kind == Kind::Unavailable => holder.wait_reason = error.message,
-            checked => checked?,
-        },
-        None if node.has_replica(name) => {}
+        None if is_import || node.has_replica(name) => {}
         None => drop(node.volume(name).await?),
     }
     if is_import && !call.origin.is_node() {
@@ -191,51 +182,6 @@ pub(crate) fn frame(item: Result<ExportItem>) -> Vec<u8> {
     frame_with_type(STATUS_STREAM, &response::json_line(&body))
 }
 
-async fn import<B: Peers + Replicas + System + Volumes>(call: Call<B>) -> Result<Reply> {
-    let node = call.node.clone();
-    let name = call.param("name").to_owned();
-    let force = call.query.flag("force");
-    let moved = parse_move(call.query.text("move"))?;
-    if let (holder, Some(contact)) = find(&call).await? {
-        let moved = percent_encode(call.query.text("move"));
-        let uri = uri(&name, &format!("import?force={force}&move={moved}"));
-        let relayed = proxy::post_stream(call, &contact, &uri).await;
-        return relayed.map_err(|e| remote_error(&node, &name, &holder, e));
-    }
-    let data = Box::new(BodyReader::for_file(call.into_reader()));
-    let archive = VolumeArchive { data, moved };
-    node.volume_import(&name, force, Some(archive)).await?;
-    Ok(response::no_content())
-}
-
-/// Parses `FROM:TO`.
-fn parse_move(text: &str) -> Result<Option<MovedDirectory>> {
-    if text.is_empty() {
-        return Ok(None);
-    }
-    let relative = |text: &str| {
-        let parts = Path::new(text)
-            .components()
-            .filter(|part| *part != Component::CurDir);
-        let is_plain = parts
-            .clone()
-            .all(|part| matches!(part, Component::Normal(_)));
-        (is_plain && !text.is_empty()).then(|| parts.collect())
-    };
-    let moved = text.split_once(':').and_then(|(from, to)| {
-        Some(MovedDirectory {
-            from: relative(from)?,
-            to: relative(to)?,
-        })
-    });
-    let invalid = || {
-        Error::invalid(format!(
-            "invalid move {text:?}: write FROM:TO with relative paths, and . for the top"
-        ))
-    };
-    moved.map(Some).ok_or_else(invalid)
-}
-
 fn uri(name: &str, route: &str) -> String {
     format!("{LOCATIONS_PATH}/{}/{route}", percent_encode(name))
 }
@@ -293,7 +239,7 @@ async fn find<B: Peers + System + Volumes>(call: &Call<B>) -> Result<(Holder, Op
         Holder {
             node_id,
             hostname,
-            can_move: true,
+
             ..Holder::default()
         },
         contact,

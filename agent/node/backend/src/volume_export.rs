@@ -18,16 +18,3 @@ pub enum ExportItem {
     /// `paused` is the longest pause of the volume's containers.
     Done { paused: Duration },
 }
-
-/// The tar that an import unpacks.
-pub struct VolumeArchive {
-    pub data: Box<dyn std::io::Read + Send>,
-    pub moved: Option<MovedDirectory>,
-}
-
-/// The one directory of an archive that an import takes, and where the volume gets it. Both paths
-/// are relative, and have no `..`.
-pub struct MovedDirectory {
-    pub from: std::path::PathBuf,
-    pub to: std::path::PathBuf,
-}

@@ -22,7 +22,33 @@ pub struct RestoreProgress {
 pub struct VolumeUpload {
     /// The names of the volumes to keep, by their numbers.
     pub names: BTreeMap<usize, String>,
-    /// The data is one volume's tar, and not a recording.
-    pub is_tar: bool,
+    pub format: UploadFormat,
     pub data: Box<dyn Read + Send>,
+}
+
+pub enum UploadFormat {
+    Recording,
+    /// One volume's section of a backup.
+    Tar,
+    /// A user's tar for one volume, which may be compressed.
+    Archive {
+        moved: Option<MovedDirectory>,
+    },
+}
+
+/// The one directory of an archive that an import takes, and where the volume gets it. Both paths
+/// are relative, and have no `..`.
+pub struct MovedDirectory {
+    pub from: std::path::PathBuf,
+    pub to: std::path::PathBuf,
+}
+
+/// What a node does with the files that it has staged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Finish {
+    /// It only fails if it could not put them in place.
+    Check,
+    Exchange,
+    /// It keeps the replaced files under other names, also if the session does not ask for that.
+    ExchangeAndKeep,
 }

@@ -63,7 +63,10 @@ async fn expire(staging: RestoreStaging, mut expired: Vec<StagedSession>) {
         smol::Timer::after(HOUR).await;
         let before = std::mem::take(&mut idle_hours);
         let own = staging.clone();
-        for session in unblock(move || own.sessions()).await {
+        let mut sessions = unblock(move || own.sessions()).await;
+        // The leader's record says how long a point stays.
+        sessions.retain(|session| !session.is_point);
+        for session in sessions {
             let hours = before.get(&session).map_or(0, |hours| hours + 1);
             let hours_max = if session.is_held {
                 HELD_HOURS_MAX

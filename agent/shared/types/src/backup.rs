@@ -38,11 +38,14 @@ pub const CANCEL_PATH: &str = "/skep/v1/swarm/restore/cancel";
 pub const REPLACE_BEGIN_PATH: &str = "/skep/v1/data/replace/begin";
 /// `POST` takes a [`Replacement`], and returns the [`DataCopy`] that the node has for each number.
 pub const REPLACE_LOOK_PATH: &str = "/skep/v1/data/replace/look";
-/// `POST` as for [`STAGE_PATH`].
+/// `POST` as for [`STAGE_PATH`]. With `archive`, it takes a user's tar, of which `move` may name one directory.
 pub const REPLACE_STAGE_PATH: &str = "/skep/v1/data/replace/stage";
+/// `POST` has the node stage restore points as `session`. It takes their sources by the volumes' names, and
+/// returns whether all are staged. The node goes on meanwhile, so the request may be repeated.
+pub const REPLACE_FETCH_PATH: &str = "/skep/v1/data/replace/fetch";
 /// `POST` puts the files of `session` in place, and returns a sentence about each older copy that it
 /// has kept. With `check`, it only fails if it could not. The status is 503 while a container stops.
-/// After `hold`, the session outlasts a power cut and this step, which may then be repeated.
+/// With `keep`, it keeps all older copies. After `hold`, the session outlasts a power cut and this step, which may then be repeated.
 pub const REPLACE_FINISH_PATH: &str = "/skep/v1/data/replace/finish";
 /// `POST` deletes what `session` has sent.
 pub const REPLACE_CANCEL_PATH: &str = "/skep/v1/data/replace/cancel";
@@ -207,7 +210,7 @@ pub struct RestoreReport {
     pub warnings: Vec<String>,
 }
 
-/// The volumes and paths that one node is to take from a backup.
+/// The volumes and paths whose files one node is to replace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Replacement {
@@ -217,6 +220,12 @@ pub struct Replacement {
     pub replaces_files: bool,
     /// The replaced files stay under another name.
     pub keeps_files: bool,
+    /// The replicated volumes that have lost their primary. The leader gives them to this node before the exchange.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub without_primary: BTreeSet<String>,
+    /// The files are a local restore point, which stays for as long as the leader has its record.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_point: bool,
 }
 
 /// Where the swarm has data outside its named volumes.

@@ -3,8 +3,7 @@
 use serde::{Deserialize, Serialize};
 use skep_model::NodeId;
 use skep_model::Notice;
-use skep_model::replication::{RestoreOutcome, RestorePoint};
-use skep_model::stack::StackReport;
+use skep_model::replication::RestorePoint;
 use std::collections::BTreeMap;
 
 /// `GET` shows all volumes or `?name=`, and `POST` takes a `VolumeRequest`. Both return a `VolumeReply`.
@@ -40,8 +39,7 @@ pub struct SyncedCopy {
 pub const POINTS_PATH: &str = "/skep/v1/replicated-volumes/points";
 /// `POST` with `?name=` reads every point, and returns a [`PointCheck`].
 pub const VERIFY_POINTS_PATH: &str = "/skep/v1/replicated-volumes/points/verify";
-/// `POST` takes a [`Restore`] and returns a [`Restoring`]. `GET` with `?name=` and `order=` returns a
-/// [`RestoreStatus`].
+/// `POST` takes a [`Restore`] and returns a [`Restoring`].
 pub const RESTORE_PATH: &str = "/skep/v1/replicated-volumes/restore";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,23 +81,13 @@ pub struct Restore {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Restoring {
-    /// By the volume's name.
+    /// By the name of the volume, or by the path.
     pub points: BTreeMap<String, RestorePoint>,
     /// The revision that a stack returns to.
     pub revision: Option<u64>,
-    /// A string, because JavaScript's numbers cannot hold it.
-    pub order: String,
-    pub report: StackReport,
+    /// That of the restore which the leader has begun.
+    #[serde(rename = "ID")]
+    pub id: u64,
     /// What the user should know about the choice of the points.
     pub notes: Vec<Notice>,
-    /// The leader rolls the services back only once the volumes have their files.
-    pub is_atomic: bool,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct RestoreStatus {
-    /// What the leader waits for, until there is an outcome.
-    pub stage: String,
-    pub outcome: Option<RestoreOutcome>,
 }

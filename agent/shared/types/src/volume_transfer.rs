@@ -17,10 +17,6 @@ pub struct Holder {
     pub hostname: String,
     /// Why services may not use the volume on this node.
     pub warnings: Vec<String>,
-    /// If not empty, why an import cannot begin yet. Ask again.
-    pub wait_reason: String,
-    /// Always true. Without it, a client of 0.5.0 refuses `volume import --move`.
-    pub can_move: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,6 +13,9 @@ pub struct StorageNotes {
     pub is_disk_hung: bool,
     /// By the volume's name.
     pub volumes: BTreeMap<String, VolumeNotes>,
+    /// This node's progress in the orders of local points.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub local_points: Vec<OrderProgress>,
     /// Always true. Without it, a leader of 0.5.0 has this node check no adoption and keep no points of
     /// its own primaries.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -55,16 +58,14 @@ pub struct Damage {
     pub intact_on: Option<NodeId>,
 }
 
-/// The stage of a [`PointOrder`](super::PointOrder) that the primary's node has finished.
+/// The stage of a [`PointOrder`](super::PointOrder) that a node has finished.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OrderProgress {
     pub order: u64,
     pub stage: OrderStage,
     pub has_failed: bool,
-    /// It has failed, and could not put all files back.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub has_exchanged: bool,
+
     /// For the user.
     pub message: String,
 }
@@ -77,6 +78,10 @@ impl StorageNotes {
         const REPLICAS_MAX: usize = 8;
         const TEXT_BYTES_MAX: usize = 600;
         let shorten = |text: &mut String| text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
+        self.local_points.truncate(VOLUMES_MAX);
+        for progress in &mut self.local_points {
+            shorten(&mut progress.message);
+        }
         let mut room = 0..VOLUMES_MAX;
         self.volumes
             .retain(|name, _| super::check_name(name).is_ok() && room.next().is_some());

@@ -1,9 +1,10 @@
-//! *Restore points*: earlier instants of a volume, which the node of a replica keeps.
+//! *Restore points*: earlier instants of a project's data.
 //!
 //! A replica makes its hourly points by itself. For a release or a restore, the leader writes a
-//! [`PointOrder`], which the primary's node carries out.
+//! [`PointOrder`], which the nodes with the data carry out. Data without a replica gets a [`LocalPoint`].
 
 use super::Epoch;
+use crate::backup::SavedVolume;
 use crate::*;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -132,7 +133,6 @@ pub struct PointPolicy {
     pub barred: BTreeSet<NodeId>,
     /// What the volume's services ran when the leader last ordered a point.
     pub release: Option<RunningRelease>,
-    pub last_restore: Option<RestoreOutcome>,
     /// No other node can keep points, so the primary's node keeps them on its own disk.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_on_primary: bool,
@@ -168,77 +168,70 @@ pub struct RunningRelease {
     pub revision: u64,
 }
 
-/// How a volume's part of an order to restore has ended.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct RestoreOutcome {
-    pub order: u64,
-    pub is_restored: bool,
-    /// How to undo the restore, or why it failed.
-    pub message: String,
-}
+/// Volumes and paths, by their nodes.
+pub type Places = BTreeMap<NodeId, Vec<SavedVolume>>;
 
-/// An order to make a point of the present, and to then return the volumes that have a source to
-/// another one. Raft holds it under [`PointOrder::key`] until it ends.
+/// An order to make a point of the present. Raft holds it under [`PointOrder::key`] until it ends.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PointOrder {
-    /// Random.
     pub id: u64,
-    /// Of the point of the present.
     pub label: PointLabel,
-    /// The order fails if one of these epochs ends.
+    /// The replicated volumes. The order fails if one of these epochs ends.
     pub volumes: BTreeMap<String, Epoch>,
-    pub sources: BTreeMap<String, PointSource>,
+    /// The data that is to get a [`LocalPoint`].
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub places: Places,
     /// Until the order ends, no new task of these stacks starts.
     pub stacks: BTreeSet<String>,
     pub stage: OrderStage,
-    /// The leader rolls the stack of `label` back once all files are exchanged, and not before.
+    /// The point is made once the tasks of these services have stopped, so that it has all their writes.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub stopped: BTreeSet<String>,
+    /// A restore waits for it, and can keep the present files without it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_rollback_due: bool,
-    /// Once all files are exchanged: how to undo that, by the volume's name.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub exchanged: BTreeMap<String, String>,
-    /// Why the volumes may not match the stack's revision. The tasks stay stopped until the owner
-    /// deploys or rolls back again.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub failure: Option<String>,
-    /// The files that a restore replaces become a local volume, which outlasts their point.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub keeps_files: bool,
-    /// The point is made only once the tasks of `stacks` have stopped, so that it has all their writes.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_final: bool,
+    pub precedes_restore: bool,
+    /// Not empty in an order with which 0.5.0 has begun a restore. No node carries that out.
+    pub sources: BTreeMap<String, PointSource>,
 }
+
 impl PointOrder {
     pub fn key(&self) -> String {
-        format!("{:016x}", self.id)
-    }
-
-    pub fn is_restore(&self) -> bool {
-        !self.sources.is_empty()
-    }
-
-    /// Returns true if the volumes' tasks, and those of `stacks`, must not run.
-    pub fn stops_tasks(&self) -> bool {
-        self.is_final || self.is_restore() && self.stage != OrderStage::Fetching
+        session_name(self.id)
     }
 
     /// Says what the order waits for.
     pub fn describe(&self) -> String {
-        let names = self
+        let local = self.places.values().flatten().map(SavedVolume::title);
+        let titles: Vec<&str> = self
             .volumes
             .keys()
             .map(String::as_str)
-            .collect::<Vec<_>>()
-            .join(", ");
-        match self.stage {
-            _ if !self.is_restore() => format!("making a restore point of {names}"),
-            OrderStage::Fetching => format!("fetching the restore point of {names}"),
-            OrderStage::Stopping => format!("stopping the containers to restore {names}"),
-            OrderStage::Applying => format!("saving the present state, and restoring {names}"),
-        }
+            .chain(local)
+            .collect();
+        format!("making a restore point of {}", titles.join(", "))
     }
+}
+
+/// Returns the name under which a node stages files for the order or the restore with this ID.
+pub fn session_name(id: u64) -> String {
+    format!("{id:016x}")
+}
+
+/// A copy of a project's data from before one release, beside that data. It takes the data's place by a
+/// rename, so a full disk cannot prevent the way back. Raft holds it under the project's name, and a node
+/// deletes the copy when that record goes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LocalPoint {
+    /// That of its order: the `since` of the release's rollout.
+    pub id: u64,
+    pub label: PointLabel,
+    pub time: WallTime,
+    pub places: Places,
+    /// Why the point was not made.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub missed: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -248,14 +241,15 @@ pub struct PointSource {
     pub holder: NodeId,
 }
 
-/// An order without a restore has only the last stage, or for a final point the last two.
+/// An order that stops no task has only the last stage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OrderStage {
-    /// The primary's node unpacks the point beside the volume, while the tasks run.
-    Fetching,
+    /// The nodes copy the data while the tasks run, so that little is left for the last stage.
+    #[serde(rename = "Fetching")]
+    Preparing,
     /// The leader stops the tasks.
     Stopping,
-    /// The primary's node has the point of the present made, and then exchanges the files.
+    /// The nodes save the last changes, and make the point.
     #[default]
     Applying,
 }
@@ -263,11 +257,11 @@ pub enum OrderStage {
 /// A client's request to return volumes to points.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RestoreRequest {
-    /// By the volume's name.
+    /// By the name of the volume, or by the path.
     pub sources: BTreeMap<String, PointSource>,
     /// A stack that returns to a revision while its tasks are stopped for the restore.
     pub rollback: Option<ReleaseStep>,
-    /// As in [`PointOrder`].
+    /// The files that it replaces stay under another name, which outlasts their point.
     pub keeps_files: bool,
 }
 

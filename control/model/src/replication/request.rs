@@ -99,3 +99,11 @@ pub enum CopyState {
     /// Its node has lost it, or has been removed.
     Lost,
 }
+
+impl VolumeStatus {
+    /// Returns true if a node of the swarm has, or may have, a complete replica.
+    pub fn has_replica(&self) -> bool {
+        let mut replicas = self.copies.iter().skip(1);
+        replicas.any(|copy| !matches!(copy.state, CopyState::Lost | CopyState::Preparing))
+    }
+}

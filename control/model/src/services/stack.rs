@@ -98,6 +98,8 @@ pub struct DeployOptions {
 
 /// Begins the source of a stack's revision that `backup restore` has deployed.
 pub const RESTORE_SOURCE: &str = "backup ";
+/// The same for the release of a site's order.
+pub const ORDER_SOURCE: &str = "order for ";
 
 impl DeployOptions {
     /// Returns whether the deploy is unattended or restores a backup, so that no user can edit its files.

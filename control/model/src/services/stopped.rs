@@ -8,7 +8,7 @@ use crate::ServiceSpec;
 
 /// Holds the replicas that the service gets when it is started.
 pub const STOPPED_LABEL: &str = "skep.stopped";
-/// Marks a service that a restore has stopped, and that the same or the next restore starts again.
+/// Marks a service that a failed restore has stopped, and that the next restore starts again.
 pub const RESTORING_LABEL: &str = "skep.stopped-by-restore";
 /// Does the same for a global service, which has no replicas. No node meets it.
 const RESTORING_CONSTRAINT: &str = "node.id==stopped-by-restore";

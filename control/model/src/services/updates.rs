@@ -1,7 +1,7 @@
 //! What the fleet records of a project's automatic updates, and the steps that its leader takes for them.
 //!
 //! An *update* is a release in which the leader gives services the image that their tag has in its
-//! registry now. An image's *name* is its repository and its tag, as the services' specs have them.
+//! registry now. A site's release that may change data is one too, without images. An image's *name* is its repository and its tag, as the services' specs have them.
 
 use crate::*;
 use std::collections::BTreeSet;
@@ -38,6 +38,8 @@ pub struct ProjectUpdates {
 pub struct Isolation {
     /// The version of the state before it began. All later tasks of the project are isolated.
     pub since: u64,
+    /// The services that are on trial.
+    pub changed: BTreeSet<String>,
     /// The services that run meanwhile.
     pub services: BTreeSet<String>,
     /// The only networks that their containers join.
@@ -81,7 +83,6 @@ pub enum Preparation {
     #[default]
     Check,
     Fetch,
-    /// It includes the backup.
     Deploy,
 }
 
@@ -130,12 +131,12 @@ pub struct NewImage {
 pub enum Protection {
     #[default]
     NoData,
-    /// The name of the point is empty until the release has a verdict.
+    /// `volumes` are the replicated ones. The name of their point may be empty until the release has a verdict.
     Point {
         name: String,
         volumes: BTreeSet<String>,
     },
-    /// `location` is the backup's destination without credentials.
+    /// As 0.5.0 has recorded it. `location` is the backup's destination without credentials.
     Backup {
         name: String,
         location: String,
@@ -175,6 +176,9 @@ impl Update {
 
     /// Names its images, each with the start of its digest.
     pub fn image_names(&self) -> String {
+        if self.images.is_empty() {
+            return format!("revision {}", self.to);
+        }
         let images = self.images.iter();
         let names: Vec<String> = images
             .map(|(name, image)| format!("{name} ({})", short_digest(&image.digest)))
@@ -227,19 +231,12 @@ pub enum UpdateRequest {
     /// Deploys the sighted digests of these images.
     Deploy {
         images: BTreeSet<String>,
-        backup: Option<NewBackup>,
     },
     /// The data of the update with this [`Update::since`] was not returned.
     UndoFailed {
         since: u64,
         message: String,
     },
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewBackup {
-    pub name: String,
-    pub location: String,
 }
 
 /// What a process of the leader does for an update. It may hold credentials, so it is never printed.
@@ -259,7 +256,6 @@ pub enum UpdateWork {
         /// Each entry has the constraints of some boards that need the image.
         boards: BTreeSet<Vec<String>>,
     },
-    BackUp,
     ReturnToPoint {
         revision: u64,
         point: String,
@@ -277,7 +273,6 @@ pub struct ImageSource {
 pub enum UpdateAnswer {
     Done,
     Sighted(Sighting),
-    BackedUp(NewBackup),
     Failed {
         message: String,
         is_passing: bool,

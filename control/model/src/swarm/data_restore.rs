@@ -1,4 +1,5 @@
-//! The fleet's record of a restore whose data waits on the nodes, and the order of its steps.
+//! The fleet's record of a *restore*, and the order of its steps. It is the one operation that replaces data
+//! which services use. Its source is a backup or a tar, which a client has staged, or a restore point.
 //!
 //! Invariants:
 //! - No file is replaced before every node holds its data durably and has found its place unused.
@@ -9,6 +10,7 @@
 use super::access_key::AccessKey;
 use super::backup::SavedVolume;
 use crate::alerts::AlertSettings;
+use crate::replication::{PointLabel, PointSource, ReleaseStep};
 use crate::stack::{BundlePassphrase, LatestRelease, StackReport};
 use crate::*;
 use serde_json::Value;
@@ -16,12 +18,14 @@ use std::collections::BTreeSet;
 
 /// How long services may take to stop, and a node to return, before the restore is undone, in ms.
 const BUSY_MS_MAX: u64 = 600_000;
-/// The same for a node's refusal. A new leader may ask before it knows which tasks still run.
+/// How long a node that is to fetch a point may be away, in ms.
+const STAGING_MS_MAX: u64 = 60_000;
+/// How long a node may refuse its part. A new leader may ask before it knows which tasks still run.
 const REFUSED_MS_MAX: u64 = 5_000;
 /// How long the services wait for the leader to hear of their volumes, in ms.
 const REPORT_MS_MAX: u64 = 15_000;
 
-/// What a client gives the leader once all data is staged.
+/// What begins a restore.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Handover {
@@ -31,8 +35,11 @@ pub struct Handover {
     pub parts: Vec<RestorePart>,
     /// Some data of the backup's services stays as the nodes have it.
     pub keeps_data: bool,
+    /// As in [`DataRestore`].
+    pub keeps_files: bool,
     pub plan: RestorePlan,
-    pub settings: SavedSettings,
+    /// Only a backup has them.
+    pub settings: Option<SavedSettings>,
 }
 
 /// Omits the secrets.
@@ -50,7 +57,13 @@ pub struct RestorePart {
     pub hostname: String,
     pub session: String,
     pub volumes: Vec<SavedVolume>,
+    /// The points that the node is to stage itself, by the names of their volumes.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub points: BTreeMap<String, PointSource>,
 }
+
+/// The most bytes in the JSON of a [`RestorePlan`]. It must fit into one entry of the log.
+pub const PLAN_BYTES_MAX: usize = 16 << 20;
 
 /// The services of the backup. It is a record of its own, so that no step writes it again.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -62,15 +75,6 @@ pub struct RestorePlan {
     pub services: Vec<ServiceSpec>,
     /// The JSON of their registry credentials, by their names.
     pub logins: BTreeMap<String, String>,
-}
-
-impl RestorePlan {
-    /// Returns true if the restore replaces or removes this service.
-    pub fn replaces(&self, spec: &ServiceSpec) -> bool {
-        let stack = spec.labels.get(STACK_LABEL);
-        stack.is_some_and(|stack| self.stacks.contains_key(stack))
-            || self.services.iter().any(|own| own.name == spec.name)
-    }
 }
 
 /// The settings of a backup's fleet.
@@ -96,15 +100,19 @@ pub struct SavedSettings {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreStage {
+    /// The nodes fetch their points, while the services run.
+    Staging,
     #[default]
     Stopping,
+    /// The replicated volumes get a point of their present state.
+    Saving,
     Exchanging,
     Reporting,
     Deploying,
     Done,
     /// No file was replaced, and the services run again.
     Undone,
-    /// Some files may be the backup's and others not, so the services stay stopped.
+    /// Some files may be replaced and others not, so the services stay stopped.
     Broken,
 }
 
@@ -120,7 +128,16 @@ pub struct DataRestore {
     pub exchanged: usize,
     /// The stacks that have yet to be deployed.
     pub stacks: BTreeSet<String>,
-    /// The services that this restore has stopped.
+    /// The stack that returns to a revision before its tasks start again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rollback: Option<ReleaseStep>,
+    /// The point that has the replaced files of the replicated volumes, or is to get them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub point: Option<PointLabel>,
+    /// The replaced files stay under another name, whatever the nodes were told with their data.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_files: bool,
+    /// In a restore that 0.5.0 has begun: the services whose specs it has stopped.
     pub stopped: BTreeSet<String>,
     /// Why the next step has not succeeded, or why the restore was undone or is broken.
     pub obstacle: String,
@@ -135,8 +152,12 @@ pub struct DataRestore {
 /// What the leader does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RestoreStep<'a> {
-    /// Waits for the stopped services, and has every node hold its data and check its place.
+    /// Has the nodes fetch their points.
+    Stage,
+    /// Waits for the tasks to stop, and has every node hold its data and check its place.
     Hold,
+    /// Needs no answer: the planner ends this step with the order for the point.
+    AwaitPoint,
     Exchange(&'a RestorePart),
     /// Waits until it knows the volumes, so that it places their tasks there.
     AwaitReports,
@@ -149,6 +170,8 @@ pub enum RestoreStep<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StepAnswer {
     Done,
+    /// It is under way, and nothing is wrong.
+    Working,
     /// With a sentence about each older copy that the node has kept.
     Exchanged(Vec<String>),
     Deployed(Box<StackReport>),
@@ -176,7 +199,9 @@ impl DataRestore {
     /// Returns `None` once the restore has ended.
     pub fn step(&self) -> Option<RestoreStep<'_>> {
         match self.stage {
+            RestoreStage::Staging => Some(RestoreStep::Stage),
             RestoreStage::Stopping => Some(RestoreStep::Hold),
+            RestoreStage::Saving => Some(RestoreStep::AwaitPoint),
             RestoreStage::Exchanging => self.parts.get(self.exchanged).map(RestoreStep::Exchange),
             RestoreStage::Reporting => Some(RestoreStep::AwaitReports),
             RestoreStage::Deploying => Some(match self.stacks.first() {
@@ -203,7 +228,7 @@ impl DataRestore {
         match self.stage {
             RestoreStage::Undone => Some(format!("nothing was restored: {obstacle}")),
             RestoreStage::Broken => Some(format!(
-                "some data may be the backup's already, so its services stay stopped: {obstacle}"
+                "some data may be replaced already, so its services stay stopped: {obstacle}"
             )),
             RestoreStage::Done if !self.failures.is_empty() => Some(format!(
                 "the data is restored, but not all services are: {}",
@@ -213,18 +238,32 @@ impl DataRestore {
         }
     }
 
+    /// Ends the wait for the point of the present.
+    pub fn end_saving(&mut self, is_saved: bool) {
+        self.stage = RestoreStage::Exchanging;
+        // The replaced files would otherwise be nowhere.
+        if !is_saved {
+            self.point = None;
+            self.keeps_files = true;
+        }
+    }
+
     pub fn advance(&mut self, answer: StepAnswer, waited_ms: u64) {
         use RestoreStage::*;
-        use StepAnswer::{Busy, Deployed, Exchanged, Lost, Refused};
+        use StepAnswer::{Busy, Deployed, Exchanged, Lost, Refused, Working};
         self.obstacle.clear();
         match (self.stage, answer) {
+            (_, Working) => {}
+            (Staging, Busy(why)) if waited_ms < STAGING_MS_MAX => self.obstacle = why,
             (Stopping, Busy(why)) if waited_ms < BUSY_MS_MAX => self.obstacle = why,
             (Stopping, Refused(why)) if waited_ms < REFUSED_MS_MAX => self.obstacle = why,
-            (Stopping, Busy(why) | Refused(why) | Lost(why)) => {
+            (Staging | Stopping, Busy(why) | Refused(why) | Lost(why)) => {
                 self.stage = Undone;
                 self.obstacle = why;
             }
+            (Staging, _) => self.stage = Stopping,
             (Stopping, _) if self.parts.is_empty() => self.stage = Deploying,
+            (Stopping, _) if self.point.is_some() => self.stage = Saving,
             (Stopping, _) => self.stage = Exchanging,
             // The node may have replaced its files before it lost the rest.
             (Exchanging, Lost(why)) => {
@@ -237,6 +276,10 @@ impl DataRestore {
                 self.exchanged += 1;
                 if self.exchanged == self.parts.len() {
                     self.stage = Reporting;
+                    if let Some(point) = self.point.as_ref().filter(|_| !self.keeps_files) {
+                        let note = format!("The state before the restore is point {}.", point.name);
+                        self.notes.push(Notice::note(note));
+                    }
                 }
             }
             (Reporting, Busy(_)) if waited_ms < REPORT_MS_MAX => {}
@@ -252,7 +295,7 @@ impl DataRestore {
                 }
                 _ => self.stage = Done,
             },
-            (Exchanging | Done | Undone | Broken, _) => {}
+            (Saving | Exchanging | Done | Undone | Broken, _) => {}
         }
     }
 }

@@ -25,6 +25,8 @@ type Check = fn(&[State]) -> Option<&'static str>;
 const LATER_KINDS: &[&str] = &[
     "kept-access",
     "kept-images",
+    "local-point",
+    "restore-hold",
     "note",
     "project",
     "task-result",
@@ -61,7 +63,13 @@ fn check<T: Record>(states: &[State]) -> Option<&'static str> {
             let key = T::KIND.key(id);
             let stored = &state.file(&key).unwrap().spec.data;
             let record = T::from_bytes(stored).unwrap_or_else(|| panic!("cannot read {key}"));
-            skep_compat::rewritten(key.as_str(), stored, &record.to_bytes().unwrap());
+            // Only the client that had waited for a restore has read that outcome.
+            skep_compat::rewritten_without(
+                key.as_str(),
+                stored,
+                &record.to_bytes().unwrap(),
+                &["last_restore"],
+            );
             found = Some(T::KIND.name);
         }
     }

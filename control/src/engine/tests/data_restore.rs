@@ -7,6 +7,7 @@ use crate::request::saved_settings;
 use skep_model::access_key::{AccessKey, AccessRequest, Role};
 use skep_model::backup::SavedVolume;
 use skep_model::data_restore::*;
+use skep_model::replication::PointOrder;
 use skep_model::stack::{BundlePassphrase, StackRequest};
 
 const SERVICES: [&str; 3] = ["shop_web", "reader", "global"];
@@ -46,6 +47,7 @@ fn begin() -> TestNode {
             services: vec![single],
             ..RestorePlan::default()
         },
+        settings: Some(SavedSettings::default()),
         ..Handover::default()
     };
     // A client that has lost the reply may send it again.
@@ -61,7 +63,7 @@ impl TestNode {
         self.request(Request::DataRestore(Box::new(order)))
     }
 
-    fn data_restore(&self) -> DataRestore {
+    pub(super) fn data_restore(&self) -> DataRestore {
         self.engine.state.record("").unwrap()
     }
 
@@ -78,7 +80,7 @@ impl TestNode {
         }
     }
 
-    fn succeed_step(&mut self) {
+    pub(super) fn succeed_step(&mut self) {
         let answer = match self.data_restore().step().unwrap() {
             RestoreStep::Exchange(_) => StepAnswer::Exchanged(Vec::new()),
             RestoreStep::Deploy(_) => {
@@ -90,8 +92,13 @@ impl TestNode {
         self.answer_step(&answer, 0);
     }
 
+    /// Returns for each service whether it has no task that may run.
     fn stopped_by_restore(&self) -> [bool; 3] {
-        SERVICES.map(|name| self.service(name).spec.is_stopped_for_restore())
+        SERVICES.map(|name| {
+            let service = self.service(name);
+            let mut tasks = self.engine.state.assignments_of(&service.id);
+            !tasks.any(|task| task.node.is_some() && task.desired <= TaskState::Running)
+        })
     }
 
     fn has_restore_condition(&self) -> bool {
@@ -107,7 +114,7 @@ impl TestNode {
     fn restore_settings(&mut self, settings: &SavedSettings) -> String {
         let handover = Handover {
             id: self.engine.state.version(),
-            settings: settings.clone(),
+            settings: Some(settings.clone()),
             ..Handover::default()
         };
         self.order(RestoreOrder::Begin(Box::new(handover))).unwrap();
@@ -115,6 +122,8 @@ impl TestNode {
             self.succeed_step();
         }
         let notes = self.data_restore().notes.into_iter();
+        self.order(RestoreOrder::Forget(self.data_restore().id))
+            .unwrap();
         notes.map(String::from).collect::<Vec<_>>().join("\n")
     }
 }
@@ -133,7 +142,12 @@ fn a_restore_finishes_after_a_power_cut_at_any_step() {
         }
         assert_eq!(node.data_restore().failure(), None, "{steps}");
         assert_eq!(node.data_restore().exchanged, 2, "{steps}");
-        assert_eq!(node.stopped_by_restore(), [false; 3], "{steps}");
+        let is_held = |name| {
+            node.engine
+                .state
+                .is_held_for_restore(&node.service(name).spec)
+        };
+        assert_eq!(SERVICES.map(is_held), [false; 3], "{steps}");
         assert_eq!(node.service("single").spec.mode.replicas(), 1);
         assert!(node.engine.state.record::<RestorePlan>("").is_none());
         assert!(!node.has_restore_condition());
@@ -165,13 +179,45 @@ fn a_failed_step_undoes_a_restore_only_while_no_file_can_have_changed() {
             node.succeed_step();
         }
         assert_eq!(node.data_restore().stage, stage, "{case}");
-        assert_eq!(node.stopped_by_restore(), stopped, "{case}");
+        let is_stopped = |name| {
+            let spec = node.service(name).spec;
+            spec.is_stopped_for_restore() || node.engine.state.is_held_for_restore(&spec)
+        };
+        assert_eq!(SERVICES.map(is_stopped), stopped, "{case}");
         assert!(node.has_restore_condition(), "{case}");
         let is_open = node.data_restore().is_open();
         node.order(RestoreOrder::Forget(1)).unwrap();
         assert_eq!(node.has_restore_condition(), is_open, "{case}");
         let next = node.order(RestoreOrder::Begin(Box::default()));
         assert_eq!(next.is_err(), [Stopping, Deploying].contains(&stage));
+    }
+}
+
+#[test]
+fn a_rollback_that_0_5_0_has_left_halfway_holds_its_tasks_until_the_next_rollout() {
+    for (stage, is_held) in [("Fetching", false), ("Stopping", false), ("Applying", true)] {
+        let mut node = TestNode::with_swarm();
+        node.deploy_stack(release("now"));
+        let stored = serde_json::json!({
+            "id": 7, "stage": stage, "stacks": ["shop"], "is_rollback_due": true,
+            "label": {"Release": {"Stack": "shop", "From": 2, "To": 1}},
+            "sources": {"data": {"point": "p", "holder": "n"}},
+        });
+        let order: PointOrder = serde_json::from_value(stored).unwrap();
+        let change = node.engine.state.put_record(&order.key(), &order).unwrap();
+        let at = Moment {
+            now: node.now,
+            wall: WallTime(1),
+        };
+        node.engine
+            .propose(at, Vec::from_iter(change), None, &mut Effects::default());
+        node.input(Input::Wake);
+        let has_order =
+            |node: &TestNode| node.engine.state.records::<PointOrder>().next().is_some();
+        assert_eq!(has_order(&node), is_held, "{stage}");
+        node.deploy_stack(release("next"));
+        node.input(Input::Wake);
+        assert!(!has_order(&node), "{stage}");
     }
 }
 

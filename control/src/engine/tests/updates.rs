@@ -1,11 +1,13 @@
-//! Automatic updates on a leader whose registry and backups are stand-ins. An image's digest says
+//! Automatic updates on a leader whose registry and disks are stand-ins. An image's digest says
 //! what its container does.
 
 use super::verdicts::Containers;
 use super::*;
 use crate::health::{Condition, Kind, Monitor};
 use crate::updates::{Pace, StepKind, statuses};
-use skep_model::nightly::{Night, NightlyBackup, NightlyRequest, Schedule};
+use skep_model::replication::{
+    LocalPoint, OrderProgress, OrderStage, PointOrder, PointSource, RestoreRequest, StorageNotes,
+};
 use skep_model::stack::{StackDeploy, StackRequest};
 use skep_model::updates::*;
 
@@ -30,6 +32,7 @@ struct Leader {
     faults: BTreeMap<&'static str, UpdateAnswer>,
     /// The kind of each step that was taken.
     steps: Vec<&'static str>,
+    is_disk_full: bool,
 }
 
 /// Each service is `NAME`, with `+` if it wants updates, `$` if it has data, and `>OTHER` for a dependency.
@@ -84,30 +87,61 @@ impl Leader {
             changed_volumes: BTreeSet::new(),
             faults: BTreeMap::new(),
             steps: Vec::new(),
+            is_disk_full: false,
         };
         leader.node.deploy_stack(deploy);
         leader.run(30);
         leader
     }
 
-    fn schedule_backups(&mut self) {
-        let schedule = Schedule {
-            destination: "/mnt/usb".into(),
-            passphrase: "correct horse".into(),
-            ..Schedule::default()
+    /// Does the node's part in an order for a local point.
+    fn copy_data(&mut self) {
+        let orders = self.node.engine.state.records::<PointOrder>();
+        let progress = orders.map(|(_, order)| {
+            let service = self.node.service("shop_app");
+            let mut tasks = self.node.engine.state.assignments_of(&service.id);
+            let is_serving = tasks.any(|task| task.node.is_some() && task.is_live());
+            match order.stage {
+                OrderStage::Preparing => {
+                    assert!(is_serving, "the project has stopped for the first copy")
+                }
+                OrderStage::Applying => assert!(!is_serving, "the point lacks the last writes"),
+                OrderStage::Stopping => {}
+            }
+            OrderProgress {
+                order: order.id,
+                stage: order.stage,
+                has_failed: self.is_disk_full,
+                message: "no room".into(),
+            }
+        });
+        let notes = StorageNotes {
+            local_points: progress.collect(),
+            ..StorageNotes::default()
         };
-        let set = Box::new(NightlyRequest::Set(schedule));
-        self.node.request(Request::Nightly(set)).unwrap();
-        let record: NightlyBackup = self.node.engine.state.record("").unwrap();
-        let end = NightlyRequest::End {
-            asked: record.asked,
-            night: Night {
-                stored: Some("1.1".into()),
-                ..Night::default()
-            },
+        self.node.input(Input::Notes(notes));
+        self.node.input(Input::Copies(BTreeMap::new()));
+    }
+
+    fn return_to_point(&mut self, revision: u64, point: String) {
+        let state = &self.node.engine.state;
+        let local: LocalPoint = state.record("shop").unwrap();
+        let (holder, volumes) = local.places.first_key_value().unwrap();
+        let source = PointSource {
+            point,
+            holder: holder.clone(),
         };
-        let end = Request::Nightly(Box::new(end));
-        self.node.request(end).unwrap();
+        let (step, _) = crate::stack::rollback_step(state, "shop", Some(revision)).unwrap();
+        let request = RestoreRequest {
+            sources: [(volumes[0].name.clone(), source)].into(),
+            rollback: Some(step),
+            keeps_files: true,
+        };
+        self.node.request(Request::RestorePoints(request)).unwrap();
+        while self.node.data_restore().is_open() {
+            self.node.succeed_step();
+        }
+        assert_eq!(self.node.data_restore().failure(), None);
     }
 
     fn push(&mut self, image: &str, digest: &str) {
@@ -121,6 +155,7 @@ impl Leader {
 
     fn run(&mut self, seconds: u64) {
         for _ in 0..seconds / 5 {
+            self.copy_data();
             self.containers.run(&mut self.node, 5);
             let now = self.node.now;
             let wall = self.wall();
@@ -161,7 +196,6 @@ impl Leader {
         let kind = match work {
             UpdateWork::Check { .. } => "check",
             UpdateWork::Fetch { .. } => "fetch",
-            UpdateWork::BackUp => "backup",
             UpdateWork::ReturnToPoint { .. } => "undo",
         };
         self.steps.push(kind);
@@ -183,14 +217,8 @@ impl Leader {
                     drawback: (latest == "older").then(|| "the tag has an older image".into()),
                 });
             }
-            UpdateWork::BackUp => {
-                return UpdateAnswer::BackedUp(NewBackup {
-                    name: "1.2".into(),
-                    location: "/mnt/usb".into(),
-                });
-            }
-
-            UpdateWork::Fetch { .. } | UpdateWork::ReturnToPoint { .. } => {}
+            UpdateWork::Fetch { .. } => {}
+            UpdateWork::ReturnToPoint { revision, point } => self.return_to_point(revision, point),
         }
         UpdateAnswer::Done
     }
@@ -278,33 +306,39 @@ fn notify_only_raises_a_condition_until_the_owner_deploys() {
 }
 
 #[test]
-fn an_update_waits_until_all_data_of_its_project_has_a_way_back() {
+fn an_update_begins_only_once_its_data_has_a_point_which_goes_a_day_after_its_probation() {
     let mut leader = Leader::with(project("shop", "app+ db$"));
+    leader.is_disk_full = true;
     leader.push("app", GOOD);
     leader.run(120);
     assert_eq!(leader.digest_of("shop_app"), "first");
-    leader.assert_only_condition(Kind::UpdateStalled, "skep backup schedule DEST");
+    leader.assert_only_condition(Kind::UpdateFailed, "no room");
 
-    leader.schedule_backups();
-    leader
-        .faults
-        .insert("backup", UpdateAnswer::failed("no disk".into()));
-    leader.run(60);
-    assert_eq!(leader.digest_of("shop_app"), "first");
-    leader.assert_only_condition(Kind::UpdateStalled, "no disk");
-
-    leader.faults.clear();
-    leader.run(180);
+    leader.is_disk_full = false;
+    leader.run(3_700);
     assert_eq!(leader.digest_of("shop_app"), GOOD);
     assert_eq!(leader.tag("app").as_deref(), Some(GOOD));
     assert_eq!(leader.conditions(), []);
+
+    let has_point = |leader: &Leader| {
+        leader
+            .node
+            .engine
+            .state
+            .record::<LocalPoint>("shop")
+            .is_some()
+    };
+    leader.run(700);
+    assert!(has_point(&leader));
+    leader.node.now = leader.node.now.plus(24 * 3_600_000);
+    leader.run(30);
+    assert!(!has_point(&leader));
 }
 
 #[test]
 fn an_update_waits_if_its_image_changes_a_volume_that_the_service_does_not_mount() {
     for (path, waits) in [("/data", false), ("/data/18", true), ("/var/lib", true)] {
         let mut leader = Leader::with(project("shop", "app+$"));
-        leader.schedule_backups();
         leader.changed_volumes.insert(path.into());
         leader.push("app", GOOD);
         leader.run(180);
@@ -318,9 +352,13 @@ fn an_update_waits_if_its_image_changes_a_volume_that_the_service_does_not_mount
 
 #[test]
 fn without_isolation_neither_the_data_nor_the_older_image_returns_by_itself() {
-    for digest in [CRASHES_AT_ONCE, CRASHES_LATE] {
-        let mut leader = Leader::with(project("shop", "app+$"));
-        leader.schedule_backups();
+    let privileged = || with_label(project("shop", "app+$"), PRIVILEGED_LABEL, "true");
+    // The isolation ends with the verdict, so it covers no later crash.
+    for (deploy, digest) in [
+        (privileged(), CRASHES_AT_ONCE),
+        (project("shop", "app+$"), CRASHES_LATE),
+    ] {
+        let mut leader = Leader::with(deploy);
         leader.push("app", digest);
         leader.run(600);
         // A deploy that changes nothing leaves the update alone.
@@ -335,23 +373,47 @@ fn without_isolation_neither_the_data_nor_the_older_image_returns_by_itself() {
         let conditions = leader.conditions();
         let failure = conditions.iter().find(|one| one.kind == Kind::UpdateFailed);
         let remedy = &failure.unwrap().remedy;
-        assert!(
-            remedy.contains("restore --force '/mnt/usb#1.2' shop"),
-            "{remedy}"
-        );
+        assert!(remedy.contains("--with-data"), "{remedy}");
     }
 }
 
 #[test]
-fn an_image_without_data_of_its_own_goes_back_and_leaves_the_database() {
+fn an_update_that_fails_in_isolation_goes_back_with_the_data_of_its_whole_project() {
     let mut leader = Leader::with(project("shop", "app+ db$"));
-    leader.schedule_backups();
     leader.push("app", CRASHES_AT_ONCE);
     leader.run(900);
     assert_eq!(leader.digest_of("shop_app"), "first");
     assert_eq!(leader.tag("app"), None);
-    assert_eq!([leader.count("deploy"), leader.count("undo")], [1, 0]);
-    leader.assert_only_condition(Kind::UpdateFailed, "restore --force '/mnt/usb#1.2' shop");
+    assert_eq!([leader.count("deploy"), leader.count("undo")], [1, 1]);
+    leader.assert_only_condition(Kind::UpdateFailed, "taken back with its data");
+    assert_eq!(leader.node.engine.state.isolation("shop"), None);
+}
+
+#[test]
+fn a_sites_release_that_may_change_data_goes_back_with_it_and_without_room_goes_on() {
+    // The data stays, with the image that may have changed it, if it has no point.
+    for (services, is_disk_full, undos, digest) in [
+        ("app$", false, 1, "first"),
+        ("app$", true, 0, CRASHES_AT_ONCE),
+        ("app db$", false, 0, "first"),
+    ] {
+        let mut leader = Leader::with(project("shop", services));
+        leader.is_disk_full = is_disk_full;
+        let mut release = project("shop", services);
+        release.services[0].task_template.container_spec.image = format!("app@{CRASHES_AT_ONCE}");
+        release.options.source = format!("{}shop-2", skep_model::stack::ORDER_SOURCE);
+        release.options.rollback_on_failure = true;
+        release.options.keeps_steps = true;
+        leader.node.deploy_stack(release);
+        leader.run(600);
+        assert_eq!(leader.count("undo"), undos, "{services} {is_disk_full}");
+        assert_eq!(
+            leader.digest_of("shop_app"),
+            digest,
+            "{services} {is_disk_full}"
+        );
+        assert_eq!(leader.node.engine.state.isolation("shop"), None);
+    }
 }
 
 #[test]

@@ -196,7 +196,7 @@ fn may_stay(
         .iter()
         .any(|(_, volume)| volume.primary != *id || volume.is_stopping())
         || input.has_older_primary(assignment)
-        || input.is_stopped_for_restore(assignment)
+        || input.is_stopped_for_data(assignment)
         || input.binds_adopted_path(assignment)
         || known_data::may_run_on_wrong_data(input.state, assignment)
     {

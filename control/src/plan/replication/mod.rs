@@ -9,12 +9,14 @@ mod failover;
 mod group;
 mod grouping;
 mod later_writes;
+mod local_points;
 mod moves;
 pub(super) mod orders;
 mod points;
 pub(super) mod release_points;
 mod replicas;
 pub(crate) mod requests;
+pub(super) mod restores;
 mod status;
 pub(super) mod tasks;
 
@@ -31,8 +33,10 @@ use skep_model::replication::{
 pub(super) struct Timers {
     /// When a group may try again to move to a node to which that has failed.
     retries: BTreeMap<(String, NodeId), Millis>,
-    /// When this leader first saw each order about restore points.
+    /// When this leader first saw the present stage of each order for a point.
     orders: BTreeMap<u64, Millis>,
+    /// Since when no release has needed each local point.
+    spare_points: BTreeMap<u64, Millis>,
     /// Since when the old primary of each failover has been back without later writes.
     returns: BTreeMap<String, Millis>,
     /// When to review the groups if no event occurs first.
@@ -201,6 +205,8 @@ pub(super) fn review(
     }
     if changes.is_empty() {
         changes = orders::advance(input, timers);
+        changes.extend(restores::end_holds(input.state));
+        changes.extend(local_points::expire(input, timers));
         changes.extend(adoption::review(input, random));
         changes.extend(later_writes::review(input, timers));
     }

@@ -159,12 +159,10 @@ fn advance(pass: &mut PlanPass<'_>, group: &mut Group<'_>, moving: &Move) -> Res
             .and_then(|it| it.held.primary?.seal);
         rounds.extend(seal.filter(|it| it.move_id == moving.id).map(|it| it.round));
     }
-    // A restore that is under way has the tasks to itself.
-    let is_ordered = orders::open(input.state).any(|order| {
-        group
-            .volumes
-            .iter()
-            .any(|(name, _)| order.volumes.contains_key(*name))
+    // A restore or a point that is under way has the tasks to itself.
+    let is_ordered = group.volumes.iter().any(|(name, _)| {
+        restores::is_replacing(input.state, name)
+            || orders::open(input.state).any(|order| order.volumes.contains_key(*name))
     });
     if !moving.is_stopping && is_prepared && !is_ordered {
         group.obstacle(pass, to).map_or(Ok(()), Err)?;

@@ -4,13 +4,13 @@
 //! planner notices it in the state, so it does not matter which client has made it.
 
 use super::*;
+use crate::volumes::hold::Hold;
 use skep_model::error::ApiError;
 use skep_model::replication::{
     Handover, KEEP_OPTION, OrderStage, PointLabel, ReleaseAttempt, ReleaseStep, RunningRelease,
     parse_keep,
 };
 use skep_model::stack::{RevisionStatus, StackHistory};
-use skep_model::updates::UpdateStage;
 
 /// Adds the changes of the group's policies, and of a new order, to the pass.
 pub(super) fn review(pass: &mut PlanPass<'_>, group: &Group<'_>) -> Result<(), ApiError> {
@@ -74,11 +74,17 @@ fn begin_attempt(
 ) -> Result<(), ApiError> {
     let input = pass.input;
     let state = input.state;
-    // An open order holds the tasks back, so its point precedes this release too.
-    let open = orders::open(state).find(|order| {
-        let mut names = group.volumes.iter();
-        order.failure.is_none() && names.any(|(name, _)| order.volumes.contains_key(*name))
-    });
+    // An open order or a restore holds the tasks back, so its point precedes this release too.
+    let names = || group.volumes.iter().map(|(name, _)| *name);
+    let mut holds = state.records::<Hold>().map(|(_, hold)| hold);
+    let open = orders::open(state)
+        .find(|order| names().any(|name| order.volumes.contains_key(name)))
+        .map(|order| order.label.name)
+        .or_else(|| {
+            holds
+                .find(|hold| names().any(|name| hold.has_volume(name)))?
+                .point
+        });
     let history = stacks(group)
         .first()
         .and_then(|stack| state.record::<StackHistory>(stack));
@@ -96,8 +102,8 @@ fn begin_attempt(
         keeps_data: rolled_back.is_some() && from.revision > to.revision,
         ..ReleaseAttempt::default()
     };
-    if let Some(order) = open {
-        attempt.point = order.label.name;
+    if let Some(point) = open {
+        attempt.point = point;
     } else if let Some(obstacle) = obstacle(input, group) {
         attempt.missed = Some(obstacle);
     } else {
@@ -261,23 +267,31 @@ fn release_order(
         to: to.revision,
     });
     let volumes = group.volumes.iter();
-    let is_final = stacks.iter().any(|stack| {
-        let update = state.current_update(stack);
-        state.isolation(stack).is_some()
-            && update.is_some_and(|update| update.stage == UpdateStage::Deploying)
-    });
-    PointOrder {
-        id,
-        is_final,
-        stage: if is_final {
-            OrderStage::Stopping
-        } else {
-            OrderStage::Applying
-        },
-        label: PointLabel {
+    let stopped = if from.revision == to.revision {
+        BTreeSet::new()
+    } else {
+        let writers = group.users.iter().map(|user| user.service);
+        volumes::points::stopped_for_point(state, stacks.iter().copied(), writers)
+    };
+    // The release's local point is the same instant.
+    let local = orders::open(state)
+        .find(|order| !order.places.is_empty() && order.label.release == release);
+    let label = local.map_or_else(
+        || PointLabel {
             release,
             ..PointLabel::new(pass.input.wall, suffix.into(), cause)
         },
+        |order| order.label,
+    );
+    PointOrder {
+        id,
+        stage: if stopped.is_empty() {
+            OrderStage::Applying
+        } else {
+            OrderStage::Preparing
+        },
+        stopped,
+        label,
         volumes: volumes
             .map(|(name, record)| ((*name).to_owned(), record.epoch))
             .collect(),

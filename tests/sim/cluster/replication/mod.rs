@@ -279,6 +279,7 @@ impl Site {
                 held.take_step(n);
             }
         }
+        self.restore(n);
         (0..NODES).for_each(|to| self.send_round(n, to));
         let notes = self.notes(n, orders.values().next());
         self.cluster.input(n, Input::Notes(notes));
@@ -300,6 +301,23 @@ impl Site {
         self.cluster.input(n, Input::Copies(reports.collect()));
         self.cluster
             .input(n, Input::Volumes(VolumeInventory::new()));
+    }
+
+    /// Takes a step of the restore if this node leads, and exchanges the files if that is due.
+    fn restore(&mut self, leader: usize) {
+        let Some(part) = self.cluster.take_restore_step(leader) else {
+            return;
+        };
+        let n = (0..NODES).find(|n| id(*n) == part.node).unwrap();
+        assert!(!self.writers[n], "a task runs during its restore");
+        for (volume, name) in NAMES.iter().enumerate() {
+            let point = &part.points[*name].point;
+            let restored = self
+                .nodes
+                .iter()
+                .find_map(|node| node[volume].points.get(point));
+            self.nodes[n][volume].primary.as_mut().unwrap().1 = restored.unwrap().clone();
+        }
     }
 
     /// Also does the primary's part of an order, once a replica has all its writes.
@@ -345,14 +363,6 @@ impl Site {
                 self.nodes[replica][volume]
                     .points
                     .insert(label.clone(), rows);
-                if let Some(PointSource { point, .. }) = order.sources.get(*name) {
-                    assert!(!self.writers[n], "a task runs during its restore");
-                    let restored = self
-                        .nodes
-                        .iter()
-                        .find_map(|node| node[volume].points.get(point));
-                    self.nodes[n][volume].primary.as_mut().unwrap().1 = restored.unwrap().clone();
-                }
             }
             own.order = Some(OrderProgress {
                 order: order.id,

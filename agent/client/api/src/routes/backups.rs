@@ -160,15 +160,23 @@ impl Client {
             .map(drop)
     }
 
-    /// Fails unless the node could put the files in place now. The status is 503 while a container
-    /// stops.
-    pub fn check_replacement(&self, session: &str) -> RequestResult<()> {
-        let query = Query::new().flag("check", true).with("session", session);
-        self.post_as::<Vec<String>>(&query.append_to(REPLACE_FINISH_PATH), &())
+    /// Sends a user's tar for the only volume of a session. `moved` is `FROM:TO`, or empty to take all of it.
+    pub fn stage_archive(
+        &self,
+        session: &str,
+        moved: &str,
+        archive: Box<dyn Read + Send>,
+    ) -> RequestResult<()> {
+        let query = Query::new()
+            .with("session", session)
+            .flag("archive", true)
+            .with_nonempty("move", moved);
+        let path = query.append_to(REPLACE_STAGE_PATH);
+        self.request(Method::POST, &path, RequestBody::Tar(archive))
             .map(drop)
     }
 
-    /// Lets the staged data outlast a power cut, and then checks as [`Self::check_replacement`] does.
+    /// Lets the staged data outlast a power cut, and fails unless the node could put it in place now.
     pub fn hold_replacement(&self, session: &str) -> RequestResult<()> {
         let query = Query::new().flag("check", true).flag("hold", true);
         let path = query
@@ -177,7 +185,8 @@ impl Client {
         self.post_as::<Vec<String>>(&path, &()).map(drop)
     }
 
-    /// Puts the files in place, and returns a sentence about each older copy that the node has kept.
+    /// Puts the files in place, and returns a sentence about each older copy that the node has kept. The
+    /// status is 409 if a container uses them, and 503 while one stops.
     pub fn finish_replacement(&self, session: &str) -> RequestResult<Vec<String>> {
         let query = Query::new().with("session", session);
         self.post_as(&query.append_to(REPLACE_FINISH_PATH), &())

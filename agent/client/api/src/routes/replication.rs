@@ -3,8 +3,8 @@
 use crate::{Client, Query, RequestResult};
 use skep_model::replication::{VolumeReply, VolumeRequest, VolumeStatus};
 use skep_types::replication::{
-    PATH, POINTS_PATH, PointCheck, PointList, RESTORE_PATH, Restore, RestoreStatus, Restoring,
-    SYNC_PATH, SyncResponse, VERIFY_POINTS_PATH,
+    PATH, POINTS_PATH, PointCheck, PointList, RESTORE_PATH, Restore, Restoring, SYNC_PATH,
+    SyncResponse, VERIFY_POINTS_PATH,
 };
 
 impl Client {
@@ -37,11 +37,5 @@ impl Client {
 
     pub fn restore_to_point(&self, request: &Restore) -> RequestResult<Restoring> {
         self.post_as(RESTORE_PATH, request)
-    }
-
-    /// `order` is that of the [`Restoring`].
-    pub fn point_restore_status(&self, volume: &str, order: &str) -> RequestResult<RestoreStatus> {
-        let query = Query::new().with("name", volume).with("order", order);
-        self.get_as(&query.append_to(RESTORE_PATH))
     }
 }

@@ -1,17 +1,15 @@
-//! The routes that move the volume of any node as a tar.
+//! The routes that find the volume of any node, and export it.
 
 use crate::{Client, Query, RequestBody, RequestResult, Response, percent_encode};
 use hyper::Method;
 use skep_types::volume::LOCATIONS_PATH;
 use skep_types::volume_transfer::Holder;
-use std::io::Read;
 
 #[derive(Clone, Copy, Default)]
 pub struct HolderOptions<'a> {
     /// If it is empty, the manager chooses.
     pub node: &'a str,
     pub is_import: bool,
-    pub force: bool,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -22,14 +20,6 @@ pub struct ExportVolumeOptions<'a> {
     pub max_pause_ms: Option<i64>,
 }
 
-#[derive(Clone, Copy, Default)]
-pub struct ImportVolumeOptions<'a> {
-    pub node: &'a str,
-    pub force: bool,
-    /// `FROM:TO`, or empty to take the whole archive.
-    pub moved: &'a str,
-}
-
 fn path(volume: &str, route: &str, query: Query) -> String {
     query.append_to(&format!(
         "{LOCATIONS_PATH}/{}/{route}",
@@ -38,10 +28,9 @@ fn path(volume: &str, route: &str, query: Query) -> String {
 }
 
 impl Client {
-    /// Returns the node that an export or an import would use, which checks the request.
+    /// Returns the node that an export or an import would use.
     pub fn volume_holder(&self, name: &str, options: HolderOptions<'_>) -> RequestResult<Holder> {
         let query = Query::new()
-            .flag("force", options.force)
             .flag("import", options.is_import)
             .with_nonempty("node", options.node);
         self.get_as(&path(name, "holder", query))
@@ -65,23 +54,5 @@ impl Client {
             query = query.with("maxPauseMs", max_pause_ms.to_string());
         }
         self.request(Method::GET, &path(name, route, query), RequestBody::Empty)
-    }
-
-    pub fn import_volume(
-        &self,
-        name: &str,
-        options: ImportVolumeOptions<'_>,
-        archive: Box<dyn Read + Send>,
-    ) -> RequestResult<()> {
-        let query = Query::new()
-            .flag("force", options.force)
-            .with_nonempty("move", options.moved)
-            .with("node", options.node);
-        self.request(
-            Method::POST,
-            &path(name, "import", query),
-            RequestBody::Tar(archive),
-        )
-        .map(drop)
     }
 }

@@ -3,12 +3,12 @@
 use crate::args::command::{Arity, Command, Invocation};
 use crate::opts;
 use skep_client::Answer as _;
-use skep_client::routes::volume_transfers::ImportVolumeOptions;
 use skep_console::exit::{CliResult, Exit};
 use skep_console::notices;
 use skep_console::units::human_size;
 use skep_console::{files, sys, term};
 use skep_data::source::is_backup;
+use skep_data::transfer::ImportVolumeOptions;
 use skep_data::transfer::{self, ExportOptions, Imported};
 use std::collections::BTreeSet;
 use std::fs::File;

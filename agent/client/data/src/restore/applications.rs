@@ -1,11 +1,9 @@
 //! Gives the swarm the services of a backup, with their networks, secrets and configs.
 
 use super::Restored;
+use super::external::{External, file_spec, id_of};
 use super::sources::Missing;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use skep_client::filters::Filters;
-use skep_client::routes::services::UpdateServiceOptions;
 use skep_client::wait::Wait;
 use skep_client::{Client, RequestError, RequestResult};
 use skep_console::Interrupt;
@@ -15,23 +13,22 @@ use skep_console::text::printable;
 use skep_control::state::{Application, leave_later_data, uses_saved};
 use skep_deploy::rollout::Screen;
 use skep_model::backup::SavedVolume;
-use skep_model::data_restore::RestorePlan;
+use skep_model::data_restore::{PLAN_BYTES_MAX, RestorePlan};
 use skep_model::labels::SCHEDULE_LABEL;
 use skep_model::project::Goal;
 use skep_model::stack::StackReport;
 use skep_model::{FileKind, FileSpec, Labels, NetworkSpec, STACK_LABEL, ServiceSpec};
 use skep_registry::Login;
 use skep_types::backup::{READ_ONLY_LABEL, RESTORE_SOURCE};
-use skep_types::secret;
 use skep_types::service::Service;
 use skep_types::stack::Deploy;
 use skep_types::state::TaskState;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How long, and at which interval, the restore waits for tasks to stop or to start.
-pub(super) const TASK_TIMEOUT: Duration = Duration::from_secs(300);
-pub(super) const TASK_INTERVAL: Duration = Duration::from_millis(100);
+/// How long, and at which interval, the restore waits for tasks to start.
+const TASK_TIMEOUT: Duration = Duration::from_secs(300);
+const TASK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Applications<'a> {
     client: &'a Client,
@@ -40,6 +37,7 @@ pub(super) struct Applications<'a> {
     /// The swarm's services before the restore.
     running: Vec<Service>,
     held_back: Vec<HeldBack>,
+    external: External<'a>,
 }
 
 /// A service of the backup that is not started.
@@ -49,7 +47,7 @@ struct HeldBack {
     problem: String,
 }
 
-fn stack_of(labels: &Labels) -> &str {
+pub(super) fn stack_of(labels: &Labels) -> &str {
     labels.get(STACK_LABEL).map_or("", String::as_str)
 }
 
@@ -81,6 +79,7 @@ impl<'a> Applications<'a> {
             restored,
             running,
             held_back: Vec::new(),
+            external: External::new(client),
         }
     }
 
@@ -91,7 +90,7 @@ impl<'a> Applications<'a> {
     }
 
     /// Returns true if the restore replaces or removes this service.
-    pub(super) fn replaces(&self, service: &Service) -> bool {
+    fn replaces(&self, service: &Service) -> bool {
         let stack = stack_of(&service.spec.labels);
         self.specs().any(|spec| {
             spec.name == service.spec.name || !stack.is_empty() && stack_of(&spec.labels) == stack
@@ -234,17 +233,17 @@ impl<'a> Applications<'a> {
     pub(super) fn rehearse(&mut self, is_forced: bool) -> CliResult {
         self.drop_taken_subnets()?;
         for number in 0..self.restored.len() {
-            self.create_external(&self.restored[number])?;
+            self.external.create(&self.restored[number])?;
             if self.restored[number].stack.is_empty() {
                 continue;
             }
-            let mut checked = self.request_deploy(&self.restored[number], true);
+            let mut checked = self.check_deploy(&self.restored[number]);
             // Only the leader knows where a removed or renamed service has had its data since.
             if checked.as_ref().is_err_and(is_refusal) && is_forced {
                 for spec in &mut self.restored[number].services {
                     leave_later_data(spec, |mount| !mount.read_only);
                 }
-                checked = self.request_deploy(&self.restored[number], true);
+                checked = self.check_deploy(&self.restored[number]);
             }
             checked.map_err(|error| { let stack = &self.restored[number].stack;
 if !is_refusal(&error) { return format!("nothing was restored, because the check of project {stack} has failed: {error}"); }
@@ -295,49 +294,14 @@ if !is_refusal(&error) { return format!("nothing was restored, because the check
         Ok(())
     }
 
-    /// Creates those of an application's networks, secrets and configs that are missing and not its stack's.
-    fn create_external(&self, application: &Application) -> CliResult {
-        let client = self.client;
-        let is_external =
-            |labels: &Labels| application.stack.is_empty() || stack_of(labels) != application.stack;
-        for (name, spec) in &application.networks {
-            if is_external(&spec.labels)
-                && client
-                    .networks(&Filters::none())?
-                    .iter()
-                    .all(|network| network.name != *name)
-            {
-                notices::note(format!("Creating network {name}"));
-                client.create_network(spec)?;
-            }
-        }
-        for (kind, noun, files) in [
-            (FileKind::Secret, "secret", &application.secrets),
-            (FileKind::Config, "config", &application.configs),
-        ] {
-            for (name, file) in files {
-                if is_external(&file.labels) && self.id_of(kind, name)?.is_none() {
-                    notices::note(format!("Creating {noun} {name}"));
-                    client.create_file(kind, &file_spec(file))?;
-                }
-            }
-        }
-        Ok(())
+    /// Leaves the objects that the check has needed to the fleet, which is about to get their services.
+    pub(super) fn keep_external(&mut self) {
+        self.external.keep();
     }
 
-    /// Returns the ID of the secret or config with exactly this name.
-    fn id_of(&self, kind: FileKind, name: &str) -> CliResult<Option<String>> {
-        let mut all = self.client.files(kind, &Filters::none())?.into_iter();
-        Ok(all.find(|file| file.spec.name == name).map(|file| file.id))
-    }
-
-    fn request_deploy(
-        &self,
-        application: &Application,
-        is_dry_run: bool,
-    ) -> RequestResult<StackReport> {
+    fn check_deploy(&self, application: &Application) -> RequestResult<StackReport> {
         let mut deploy = self.deploy_body(application);
-        deploy.options.dry_run = is_dry_run;
+        deploy.options.dry_run = true;
         self.client.deploy_stack(&application.stack, &deploy)
     }
 
@@ -391,21 +355,13 @@ if !is_refusal(&error) { return format!("nothing was restored, because the check
                 plan.stacks.insert(application.stack.clone(), body);
             }
         }
-        Ok(plan)
-    }
-
-    /// Gives the swarm the backup's services, and returns the leader's report on each stack.
-    pub(super) fn deploy(&self) -> CliResult<BTreeMap<String, StackReport>> {
-        let mut reports = BTreeMap::new();
-        for application in &self.restored {
-            if application.stack.is_empty() {
-                self.put_services(application)?;
-            } else {
-                let report = self.request_deploy(application, false)?;
-                reports.insert(application.stack.clone(), report);
-            }
+        if serde_json::to_vec(&plan).is_ok_and(|json| json.len() > PLAN_BYTES_MAX) {
+            return Err(format!(
+        "nothing was restored, because the services with their secrets and configs have more than {} MiB: restore one project at a time",
+        PLAN_BYTES_MAX >> 20
+    ).into());
         }
-        Ok(reports)
+        Ok(plan)
     }
 
     /// Waits until the deployed services work.
@@ -485,61 +441,25 @@ if !is_refusal(&error) { return format!("nothing was restored, because the check
         for spec in &mut specs {
             let container = &mut spec.task_template.container_spec;
             for secret in &mut container.secrets {
-                secret.secret_id = self
-                    .id_of(FileKind::Secret, &secret.secret_name)?
-                    .unwrap_or_default();
+                secret.secret_id =
+                    id_of(self.client, FileKind::Secret, &secret.secret_name)?.unwrap_or_default();
             }
             for config in &mut container.configs {
-                config.config_id = self
-                    .id_of(FileKind::Config, &config.config_name)?
-                    .unwrap_or_default();
+                config.config_id =
+                    id_of(self.client, FileKind::Config, &config.config_name)?.unwrap_or_default();
             }
         }
         Ok(specs)
     }
-
-    /// Creates or updates the services that belong to no stack.
-    fn put_services(&self, application: &Application) -> CliResult {
-        let services = self.client.services(&Filters::none())?;
-        for spec in self.with_file_ids(application)? {
-            let login = login_header(application, &spec.name);
-            match services
-                .iter()
-                .find(|service| service.spec.name == spec.name)
-            {
-                Some(service) => {
-                    let options = UpdateServiceOptions {
-                        registry_auth: login.as_deref(),
-                        ..UpdateServiceOptions::default()
-                    };
-                    self.client.update_service(service, &spec, options)?;
-                }
-                None => {
-                    self.client.create_service(&spec, login.as_deref())?;
-                }
-            }
-        }
-        Ok(())
-    }
 }
 
-pub(super) fn unfinished(Exit { message, .. }: Exit) -> String {
+fn unfinished(Exit { message, .. }: Exit) -> String {
     format!("the data is restored, but not all services are: {message}")
 }
 
 /// Returns true if the leader has judged the request. Any other failure says nothing about the data.
 pub(super) fn is_refusal(error: &RequestError) -> bool {
     matches!(error.status, Some(400..500))
-}
-
-fn file_spec(file: &FileSpec) -> secret::Spec {
-    secret::Spec {
-        data: Some(STANDARD.encode(&file.data)),
-        driver: None,
-        labels: file.labels.clone(),
-        name: file.name.clone(),
-        templating: file.templating.clone(),
-    }
 }
 
 /// Returns the value of `X-Registry-Auth` for a service that has credentials.

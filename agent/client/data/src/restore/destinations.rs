@@ -4,10 +4,8 @@ use super::placement::Placement;
 use crate::leader::wait_for_report;
 use crate::source::label;
 use skep_client::Client;
-use skep_client::routes::containers::ListOptions;
 use skep_console::exit::CliResult;
 use skep_console::notices;
-use skep_console::text::printable;
 use skep_control::state::State;
 use skep_model::backup::SavedVolume;
 use skep_model::{NodeId, STACK_LABEL, WORKER_ACCESS_LABEL, WorkerAccess};
@@ -17,8 +15,6 @@ use skep_types::volume::Location;
 use skep_types::volume_transfer::Holder;
 use std::collections::BTreeMap;
 use std::path::Path;
-
-const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
 #[derive(Clone)]
 pub(super) struct Destination {
@@ -44,9 +40,19 @@ pub(super) fn choose(
     client: &Client,
     placement: &Placement<'_>,
     places: &DataPlaces,
+    heirs: &BTreeMap<String, Option<NodeId>>,
     mut volumes: BTreeMap<usize, SavedVolume>,
 ) -> CliResult<Vec<Destination>> {
-    let locations = client.volume_locations()?;
+    let mut locations = client.volume_locations()?;
+    for (name, heir) in heirs {
+        locations.retain(|location| location.name != *name);
+        locations.extend(heir.iter().map(|heir| Location {
+            name: name.clone(),
+            node_id: heir.to_string(),
+            is_replicated: true,
+            ..Location::default()
+        }));
+    }
     // Each restore would otherwise double the volumes that earlier ones have kept.
     volumes.retain(|_, saved| {
         let is_idle =
@@ -231,37 +237,6 @@ impl<'a> Swarm<'a> {
         }
         Ok((destinations.into_values().collect(), warnings))
     }
-}
-
-/// Refuses data that a standalone container mounts, because a restore stops only services.
-pub(super) fn check_containers(client: &Client, destinations: &[Destination]) -> CliResult {
-    for Destination { holder, volumes } in destinations {
-        let node = client.on_node(Some(&holder.node_id));
-        let containers = node.containers(&ListOptions::default())?;
-        for container in containers
-            .iter()
-            .filter(|container| !container.labels.contains_key(TASK_LABEL))
-        {
-            let is_mounted = |saved: &&SavedVolume| {
-                container.mounts.iter().any(|mount| match &saved.bound {
-                    Some(bound) => {
-                        mount.name.is_empty() && Path::new(&mount.source).starts_with(&bound.path)
-                    }
-                    None => mount.name == saved.name,
-                })
-            };
-            if let Some(saved) = volumes.values().find(is_mounted) {
-                let name = container.names.first().unwrap_or(&container.id);
-                return Err(format!(
-                    "nothing was restored: on {}: {} is in use: container {} mounts it: stop it, and restore again",
-                    holder.hostname,
-                    printable(saved.title()),
-                    name.trim_start_matches('/')
-                ).into());
-            }
-        }
-    }
-    Ok(())
 }
 
 /// Waits until the leader knows the volumes, so that it places their tasks there.

@@ -31,21 +31,28 @@ pub(super) fn wait_for_earlier_restore(client: &Client) -> CliResult {
     })
 }
 
+/// Returns a handover that has nothing yet.
+pub(super) fn of_data() -> Handover {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    Handover {
+        id: now.as_micros() as u64,
+        ..Handover::default()
+    }
+}
+
 /// Returns a handover that has only the backup's settings.
-pub(super) fn of_settings(backup: &Backup, options: &RestoreOptions) -> Handover {
+pub(super) fn of_settings(backup: &Backup, options: &RestoreOptions, is_partial: bool) -> Handover {
     let mut settings = SavedSettings {
-        is_partial: options.stack.is_some(),
+        is_partial,
         returns_access_keys: options.with_access_keys,
         ..saved_settings(backup.state())
     };
     if !settings.is_partial {
         settings.listed.extend(unused_objects(backup));
     }
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     Handover {
-        id: now.as_micros() as u64,
-        settings,
-        ..Handover::default()
+        settings: Some(settings),
+        ..of_data()
     }
 }
 
@@ -75,18 +82,19 @@ fn unused_objects(backup: &Backup) -> Vec<String> {
     names
 }
 
-/// Returns true if one request can hold it.
-pub(super) fn fits(handover: &Handover, request_bytes_max: usize) -> bool {
-    serde_json::to_vec(handover).is_ok_and(|json| json.len() <= request_bytes_max)
-}
-
 /// Returns the record of the restore once that has succeeded.
 pub(super) fn run(
     client: &Client,
     handover: &Handover,
     transfer: Option<Transfer<'_>>,
 ) -> CliResult<DataRestore> {
-    let sent = client.hand_over_restore(handover);
+    let sent = Wait::begin().until_done(|wait| match client.hand_over_restore(handover) {
+        Err(error) if error.status == Some(423) => {
+            wait.explain(&format!("Waiting: {error}"));
+            Ok::<_, Exit>(None)
+        }
+        sent => Ok(Some(sent)),
+    })?;
     match &sent {
         Ok(()) if handover.parts.is_empty() => {}
         Ok(()) => notices::note(
@@ -105,8 +113,17 @@ pub(super) fn run(
         return Err(format!("nothing was restored: {error}").into());
     }
     transfer.into_iter().for_each(Transfer::leave_to_leader);
-    let restore = followed?
-        .ok_or_else(|| Exit::failure("another restore has taken the place of this one"))?;
+    outcome(client, followed?)
+}
+
+/// Returns the record of the restore with this ID once that has succeeded.
+pub(crate) fn wait_for_end(client: &Client, id: u64) -> CliResult<DataRestore> {
+    outcome(client, follow(client, id)?)
+}
+
+fn outcome(client: &Client, ended: Option<DataRestore>) -> CliResult<DataRestore> {
+    let restore =
+        ended.ok_or_else(|| Exit::failure("another restore has taken the place of this one"))?;
     // Without this, a failure is a condition for a day.
     let _ = client.forget_restore(restore.id);
     match restore.failure() {
@@ -152,8 +169,13 @@ fn follow(client: &Client, id: u64) -> CliResult<Option<DataRestore>> {
         if !restore.is_open() {
             return Ok(Some(Some(restore)));
         }
-        if !restore.obstacle.is_empty() {
-            wait.explain(&format!("Waiting: {}", restore.obstacle));
+        match restore.stage {
+            _ if !restore.obstacle.is_empty() => {
+                wait.explain(&format!("Waiting: {}", restore.obstacle))
+            }
+            RestoreStage::Staging => wait.explain("Waiting: skep is fetching the restore point"),
+            RestoreStage::Saving => wait.explain("Waiting: skep is saving the present state"),
+            _ => {}
         }
         Ok(None)
     })

@@ -3,13 +3,13 @@
 //! Invariants:
 //! - No service stops and no file is replaced until every check has passed, and every node has all
 //!   that it is to get.
-//! - From then on the leader owns the restore, and the client only follows it, unless the services
-//!   are too large for one request.
+//! - From then on the leader owns the restore, and the client only follows it.
 
 mod applications;
 mod destinations;
-mod handover;
-mod in_steps;
+mod external;
+pub(crate) mod handover;
+pub(crate) mod import;
 mod lost_primaries;
 mod placement;
 mod present;
@@ -25,7 +25,7 @@ use crate::backup::down_stacks;
 use crate::contents::decode;
 use crate::nightly::schedule;
 use crate::projects::{self, ExistingFiles};
-use crate::source::{BackupFile, Source, label};
+use crate::source::{BackupFile, Source};
 use applications::Applications;
 use destinations::Destination;
 use placement::Placement;
@@ -39,13 +39,11 @@ use skep_console::text::printable;
 use skep_control::state::{Application, Backup, State};
 use skep_model::STACK_LABEL;
 use skep_model::backup::SavedVolume;
-use skep_model::data_restore::Handover;
+use skep_model::data_restore::{Handover, RestorePlan};
 
 use skep_types::backup::Replacement;
 use skep_types::node::Node;
 use skep_types::service::Service;
-use skep_types::stack::DEPLOY_BYTES_MAX;
-use skep_types::volume_transfer::Holder;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use transfer::Transfer;
@@ -83,15 +81,12 @@ struct Restore<'a> {
     /// The backup's state.
     state: &'a State,
     nodes: &'a [Node],
-    /// A handover above this size is restored in steps.
-    request_bytes_max: usize,
 }
 
 /// A restore that has passed its checks, and whose data waits on the nodes.
 struct Staged<'a> {
     applications: Applications<'a>,
-    /// What the nodes have been sent.
-    destinations: Vec<Destination>,
+    plan: RestorePlan,
     keeps_data: bool,
     transfer: Transfer<'a>,
 }
@@ -102,7 +97,7 @@ pub fn run(client: &Client, options: &RestoreOptions) -> CliResult<Restored> {
     notices::note(format!("Restoring to {}", client.host()));
     let (source, backup) = Source::open(&options.file, || Ok(()))?;
     source.warn_of_lost_owners();
-    restore_opened(client, options, nodes, &source, backup, DEPLOY_BYTES_MAX)
+    restore_opened(client, options, nodes, &source, backup)
 }
 
 fn restore_opened(
@@ -111,7 +106,6 @@ fn restore_opened(
     mut nodes: Vec<Node>,
     source: &Source,
     backup: Opened,
-    request_bytes_max: usize,
 ) -> CliResult<Restored> {
     let state = decode(&backup)?;
     let (chosen, volumes) = choose(&backup, &state, options.stack.as_ref(), &source.path)?;
@@ -127,17 +121,16 @@ fn restore_opened(
         source,
         state: state.state(),
         nodes: &nodes,
-        request_bytes_max,
     };
     handover::wait_for_earlier_restore(client)?;
-    let mut settings = handover::of_settings(&state, options);
+
     let running = client.services(&Filters::none())?;
     // The owner learns of the keys from a restore, and must get them without a second one.
     if options.with_access_keys && !options.force && has_all_services(&running, &chosen) {
         notices::note(
             "The fleet has the backup's services already, so only the access keys are restored.",
         );
-        settings.settings.is_partial = true;
+        let settings = handover::of_settings(&state, options, true);
         return handover::run(client, &settings, None).map(|_| Restored::default());
     }
     let staged = restore.stage(backup, chosen, volumes, running)?;
@@ -148,6 +141,7 @@ fn restore_opened(
     let give_files = |mode| projects::restore(client, state.state(), options.stack.as_ref(), mode);
     // A restore that is undone must leave the fleet its own files. The second call reports failures.
     give_files(ExistingFiles::Stay);
+    let settings = handover::of_settings(&state, options, options.stack.is_some());
     let mut restored = restore.hand_over(staged, settings)?;
     restored.failures.extend(give_files(ExistingFiles::GiveWay));
     Ok(restored)
@@ -199,10 +193,10 @@ impl<'a> Restore<'a> {
             missing.extend(sources::missing_packed_files(client, nodes, specs)?);
         }
         let lacks_images = !applications.has_images()?;
-        lost_primaries::replace(client, nodes, &saved, is_forced)?;
-        let mut destinations = destinations::choose(client, &placement, &places, volumes)?;
         let choice = Choice::of(self.options);
         let replaces_files = choice == Choice::Replace;
+        let heirs = lost_primaries::heirs(client, nodes, &saved, replaces_files)?;
+        let mut destinations = destinations::choose(client, &placement, &places, &heirs, volumes)?;
         sources::keep_present(client, &mut destinations, specs, replaces_files)?;
         let present::Sorted { sent, kept } = present::sort(client, &destinations, choice)?;
         applications.warn_of_two_instants(&saved_in(&kept), &saved_in(&sent));
@@ -215,12 +209,16 @@ impl<'a> Restore<'a> {
                 volumes: destination.volumes.clone(),
                 replaces_files,
                 keeps_files: true,
+                without_primary: heirs.keys().cloned().collect(),
+                is_point: false,
             };
             (destination.holder.clone(), replacement)
         });
-        let mut transfer = Transfer::begin(client, replacements.collect())?;
-        destinations::check_containers(client, &sent)?;
+        let transfer = Transfer::begin(client, replacements.collect());
+        let mut transfer =
+            transfer.map_err(|error| format!("nothing was restored: {}", error.message))?;
         applications.rehearse(is_forced)?;
+        let plan = applications.plan()?;
         if lacks_images && (!index.has_images || index.has_only_project_files) {
             notices::warn(
                 "the backup has no images, so the boards must have them or reach their registries",
@@ -233,25 +231,22 @@ impl<'a> Restore<'a> {
         destinations::pass_on_labels(client, nodes, self.state, &destinations)?;
         Ok(Staged {
             applications,
-            destinations: sent,
+            plan,
             keeps_data: !saved_in(&kept).is_empty(),
             transfer,
         })
     }
 
     /// Has the leader stop the services, exchange the files, and start the backup's services on them.
-    fn hand_over(&self, staged: Staged<'_>, settings: Handover) -> CliResult<Restored> {
+    fn hand_over(&self, mut staged: Staged<'_>, settings: Handover) -> CliResult<Restored> {
         let client = self.client;
         let whole = Handover {
             parts: staged.transfer.parts(),
             keeps_data: staged.keeps_data,
-            plan: staged.applications.plan()?,
-            ..settings.clone()
+            plan: staged.plan,
+            ..settings
         };
-        if !handover::fits(&whole, self.request_bytes_max) {
-            handover::run(client, &settings, None)?;
-            return in_steps::switch(client, staged, self.options.file.is_quiet);
-        }
+        staged.applications.keep_external();
         staged.transfer.hold();
         let restore = handover::run(client, &whole, Some(staged.transfer))?;
         staged.applications.follow(&restore.reports)
@@ -388,52 +383,4 @@ fn check_data(backup: &Opened, chosen: &[Application], is_forced: bool) -> CliRe
         "{lack}: the services start on what the boards have there"
     ));
     Ok(())
-}
-
-/// Gives the node `holder` one volume of the backup `file`.
-pub(crate) fn import_volume(
-    client: &Client,
-    name: &str,
-    file: &BackupFile,
-    holder: &Holder,
-    is_forced: bool,
-) -> CliResult {
-    let (source, backup) = Source::open(file, || Ok(()))?;
-    let is_quiet = file.is_quiet;
-    let file = &file.path;
-    let volumes = backup.index.identified_volumes();
-    let all = volumes.iter().enumerate();
-    let mut found: Vec<_> = all
-        .filter(|(_, saved)| saved.name == name && saved.bound.is_none())
-        .collect();
-    if found.len() > 1 {
-        let labels: Vec<String> = found.iter().map(|(_, saved)| label(saved)).collect();
-        found.retain(|(_, saved)| {
-            saved.node.as_str() == holder.node_id || saved.hostname == holder.hostname
-        });
-        if found.len() != 1 {
-            return Err(format!(
-                "{file} has {}: import on one of those nodes, or take the right one out with `skep backup extract`",
-                labels.join(" and ")
-            )
-            .into());
-        }
-    }
-    let (number, saved) = found
-        .pop()
-        .ok_or_else(|| format!("{file} has no volume {name}: see `skep backup ls {file}`"))?;
-    // The owner has chosen the node, and so its disk.
-    let saved = SavedVolume {
-        is_on_own_disk: false,
-        ..saved.clone()
-    };
-    let replacement = Replacement {
-        volumes: BTreeMap::from([(number, saved)]),
-        replaces_files: is_forced,
-        keeps_files: false,
-    };
-    let mut transfer = Transfer::begin(client, vec![(holder.clone(), replacement)])?;
-    transfer.send(&source, backup, false)?;
-    transfer.wait_until_unused()?;
-    transfer.finish(is_quiet)
 }

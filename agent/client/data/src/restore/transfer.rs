@@ -1,4 +1,4 @@
-//! Sends a backup's volumes to their nodes, where they wait beside the present ones.
+//! Sends a tar, or a backup's volumes, to their nodes, where they wait beside the present ones.
 
 use crate::source::{Source, label};
 use skep_backup::reader::Opened;
@@ -8,11 +8,11 @@ use skep_client::routes::backups::StageOptions;
 use skep_client::wait::{self, Wait};
 use skep_client::{Client, RequestError};
 use skep_console::exit::{CliResult, Exit};
-use skep_console::notices;
 use skep_model::backup::SavedVolume;
 use skep_model::data_restore::RestorePart;
 use skep_types::backup::{Replacement, RestoreSession};
 use skep_types::volume_transfer::Holder;
+use std::io::Read;
 use std::time::Duration;
 
 /// How long, and at which interval, a restore waits for a container that is being stopped.
@@ -181,6 +181,7 @@ impl<'a> Transfer<'a> {
             hostname: part.holder.hostname.clone(),
             session: part.session.id.clone(),
             volumes: part.volumes.iter().map(place).collect(),
+            ..RestorePart::default()
         });
         parts.collect()
     }
@@ -197,46 +198,35 @@ impl<'a> Transfer<'a> {
         self.parts.clear();
     }
 
-    /// Fails unless every node could put its files in place now.
-    pub(super) fn wait_until_unused(&self) -> CliResult {
-        let deadline = wait::now() + STOP_TIMEOUT;
-        let mut shown = String::new();
-        for part in &self.parts {
-            Wait::every(STOP_INTERVAL).until_done(|_| {
-                let Err(error) = part.client.check_replacement(&part.session.id) else {
-                    return Ok(Some(()));
-                };
-                let is_stopping = error.status == Some(503);
-                if !is_stopping || wait::now() > deadline {
-                    return Err(on_node(&part.holder, error));
-                }
-                if error.to_string() != shown {
-                    shown = error.to_string();
-                    notices::progress(format!("Waiting: {shown}"));
-                }
-                Ok(None)
-            })?;
-        }
-        Ok(())
+    /// Sends a user's tar for the only volume.
+    pub(super) fn send_archive(&self, moved: &str, archive: Box<dyn Read + Send>) -> CliResult {
+        let part = &self.parts[0];
+        let sent = part.client.stage_archive(&part.session.id, moved, archive);
+        sent.map_err(|error| on_node(&part.holder, error))
     }
 
-    /// Has every node put its files in place.
-    pub(super) fn finish(mut self, is_quiet: bool) -> CliResult {
-        while let Some(part) = self.parts.last() {
-            let finished = part.client.finish_replacement(&part.session.id);
-            let notes: Vec<String> = finished.map_err(|error| on_node(&part.holder, error))?;
-            if !is_quiet {
-                let titles: Vec<&str> = part.volumes.iter().map(SavedVolume::title).collect();
-                notices::note(format!(
-                    "Restored {} on {}",
-                    titles.join(", "),
-                    part.holder.hostname
-                ));
+    /// Has the only node put its files in place. That is one rename, so it needs no leader. Returns false if the
+    /// tasks of a service must stop first.
+    pub(super) fn finish_if_unused(&mut self) -> CliResult<bool> {
+        let part = &self.parts[0];
+        let deadline = wait::now() + STOP_TIMEOUT;
+        let is_finished = Wait::every(STOP_INTERVAL).until_done(|wait| {
+            match part.client.finish_replacement(&part.session.id) {
+                Ok(_) => Ok(Some(true)),
+                Err(error) if error.status == Some(409) && !part.holder.node_id.is_empty() => {
+                    Ok(Some(false))
+                }
+                Err(error) if error.status == Some(503) && wait::now() < deadline => {
+                    wait.explain(&format!("Waiting: {error}"));
+                    Ok(None)
+                }
+                Err(error) => Err(on_node(&part.holder, error)),
             }
-            notes.iter().for_each(notices::note);
-            self.parts.pop();
+        })?;
+        if is_finished {
+            self.parts.clear();
         }
-        Ok(())
+        Ok(is_finished)
     }
 }
 

@@ -100,6 +100,7 @@ pub(super) static ROWS: &[Row] = rows! {
         POST "/skep/v1/data/replace/look" Admin Full "Describe what a node has in the place of a backup's data" internal;
         POST "/skep/v1/data/replace/begin" Admin Full "Begin to put a backup's data on a node of a running swarm" internal;
         POST "/skep/v1/data/replace/stage" Admin Full "Upload some of that data" internal;
+        POST "/skep/v1/data/replace/fetch" Admin Full "Have a node fetch restore points in its place" internal;
         POST "/skep/v1/data/replace/finish" Admin Full "Put it in place" internal;
         POST "/skep/v1/data/replace/cancel" Admin Full "Delete what was uploaded" internal;
         POST "/skep/v1/data/restore" Admin Full "Have the leader finish a restore whose data is uploaded" internal;
@@ -299,7 +300,6 @@ pub(super) static ROWS: &[Row] = rows! {
         POST "/skep/v1/volumes/{name}/remove" Admin Full "Remove the local volume of any node" internal;
         GET "/skep/v1/volumes/{name}/holder" Admin Full "Find the node for an export or import" internal;
         GET "/skep/v1/volumes/{name}/export" Admin Full "Download a volume" internal;
-        POST "/skep/v1/volumes/{name}/import" Admin Full "Upload a volume" internal;
         GET "/skep/v1/replicated-volumes" Reader Read "Show replicated volumes";
         POST "/skep/v1/replicated-volumes" Admin Full "Change a replicated volume" internal;
         POST "/skep/v1/replicated-volumes/sync" Admin Full "Update or verify its replicas" internal;
@@ -308,7 +308,6 @@ pub(super) static ROWS: &[Row] = rows! {
         POST "/skep/v1/replicated-volumes/points/verify" Admin Full "Read every byte of the points" internal;
         POST "/skep/v1/replicated-volumes/own-points/verify" Admin Full "The same, on this node" internal;
         POST "/skep/v1/replicated-volumes/restore" Admin Full "Return a volume or a stack to restore points" internal;
-        GET "/skep/v1/replicated-volumes/restore" Reader Read "Show the progress of a restore" internal;
         GET "/skep/v1/replicated-volumes/users" Reader Full "Count its containers on this node" internal;
     }
     "Docker's routes for what skep lacks" {

@@ -15,6 +15,7 @@ use skep_bundle::{pin, specs};
 use skep_compose::{BundleSettings, Specs};
 use skep_images::bundle::BundleHead;
 use skep_images::{Digest, Reference};
+use skep_model::stack::ORDER_SOURCE;
 use skep_model::stack::{DeployOptions, ReleaseNumber, StackReport};
 use skep_model::{STACK_LABEL, WORKER_ACCESS_REMEDY};
 use skep_types::bundle::{BundleOrigin, Cause, DeployEvent, DeployRequest, Failure};
@@ -141,7 +142,7 @@ impl<'a, B: Backend> Plan<'a, B> {
         options.source = match request.origin {
             BundleOrigin::Project => "skep up".to_owned(),
             BundleOrigin::Compose => "skep compose".to_owned(),
-            BundleOrigin::Order => format!("order for {}", request.file_name),
+            BundleOrigin::Order => format!("{ORDER_SOURCE}{}", request.file_name),
             _ => format!("bundle {}", request.file_name)
                 .trim_end()
                 .to_owned(),

@@ -5,7 +5,7 @@ use super::read_state;
 use crate::access::Caller;
 use crate::http::internal::{InternalClient, decode};
 use crate::http::query::percent_encode;
-use crate::http::request::{Call, JSON_BYTES_MAX};
+use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use skep_backend::{Backend, SwarmRequests, SwarmView};
@@ -16,8 +16,12 @@ use skep_model::TaskState;
 use skep_model::data_restore::{
     DataRestore, RestoreOrder, RestorePart, RestorePlan, RestoreStep, StepAnswer,
 };
-use skep_types::backup::{DATA_RESTORE_PATH, REPLACE_CANCEL_PATH, REPLACE_FINISH_PATH};
+use skep_model::replication::{ReplicatedVolume, VolumeRequest};
+use skep_types::backup::{
+    DATA_RESTORE_PATH, REPLACE_CANCEL_PATH, REPLACE_FETCH_PATH, REPLACE_FINISH_PATH,
+};
 use skep_types::routing::ON_NODE_PREFIX;
+use skep_types::stack::DEPLOY_BYTES_MAX;
 use std::time::{Duration, Instant};
 
 /// Timeout for a node's step. It may have to flush a slow disk, and goes on without the request.
@@ -40,7 +44,7 @@ async fn show<B: SwarmView>(call: Call<B>) -> Result<Reply> {
 }
 
 async fn begin<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
-    let body = call.bytes(JSON_BYTES_MAX).await?;
+    let body = call.bytes(DEPLOY_BYTES_MAX).await?;
     let handover = serde_json::from_slice(&body)
         .map_err(|error| Error::invalid(format!("invalid restore: {error}")))?;
     order(&call.node, RestoreOrder::Begin(handover)).await?;
@@ -67,6 +71,7 @@ pub async fn drive_restore<B: Backend>(node: &B) {
     };
     let mut last: Option<DataRestore> = None;
     let mut began = Instant::now();
+    let mut worked = began;
     loop {
         let Some((version, restore)) = node.view(read).await else {
             break;
@@ -82,10 +87,14 @@ pub async fn drive_restore<B: Backend>(node: &B) {
             began = Instant::now();
         }
         let answer = Box::pin(take(node, &restore, step)).await;
+        if answer == StepAnswer::Working {
+            worked = Instant::now();
+        }
+        let waited = began.elapsed().min(worked.elapsed());
         let advance = RestoreOrder::Advance {
             version,
             answer,
-            waited_ms: began.elapsed().as_millis() as u64,
+            waited_ms: waited.as_millis() as u64,
         };
         if let Err(error) = order(node, advance).await {
             log::warn!("cannot record a step of the restore: {error}");
@@ -115,8 +124,10 @@ fn client<B: Backend>(node: &B) -> InternalClient<B> {
 
 async fn take<B: Backend>(node: &B, restore: &DataRestore, step: RestoreStep<'_>) -> StepAnswer {
     let answer = match step {
+        RestoreStep::Stage => stage(node, restore).await,
         RestoreStep::Hold => hold(node, restore).await,
-        RestoreStep::Exchange(part) => exchange(node, part).await,
+        RestoreStep::AwaitPoint => Ok(StepAnswer::Working),
+        RestoreStep::Exchange(part) => exchange(node, part, restore.keeps_files).await,
         RestoreStep::AwaitReports => {
             let parts = restore.parts.clone();
             node.view(move |view| check_reports(view, &parts)).await
@@ -136,9 +147,74 @@ async fn ask<B: Backend>(node: &B, part: &RestorePart, path: &str, flags: &str) 
     let session = percent_encode(&part.session);
     let uri = format!("{ON_NODE_PREFIX}/{id}{path}?session={session}{flags}");
     let client = client(node);
-    let answer = with_timeout(NODE_TIMEOUT, Box::pin(client.post(&uri, &()))).await;
+    let answer = with_timeout(NODE_TIMEOUT, Box::pin(client.post(&uri, &part.points))).await;
     let answer = answer.unwrap_or_else(|| Err(Error::unavailable("it does not answer")));
     answer.map_err(|error| error.context(format!("on {}", part.hostname)))
+}
+
+async fn stage<B: Backend>(node: &B, restore: &DataRestore) -> Result<StepAnswer> {
+    let mut answer = StepAnswer::Done;
+    for part in restore.parts.iter().filter(|part| !part.points.is_empty()) {
+        let body = ask(node, part, REPLACE_FETCH_PATH, "").await?;
+        if !decode::<bool>(REPLACE_FETCH_PATH, &body)? {
+            answer = StepAnswer::Working;
+        }
+    }
+    Ok(answer)
+}
+
+/// Returns the part's replicated volumes whose primary was on a node that has been removed.
+///
+/// # Errors
+/// Another node has become a primary, so the part's files would reach no service.
+async fn without_primary<B: Backend>(node: &B, part: &RestorePart) -> Result<Vec<String>> {
+    let part = part.clone();
+    node.view(move |view| {
+        let mut names = Vec::new();
+        for saved in part.volumes {
+            let record = view.state().record::<ReplicatedVolume>(&saved.name);
+            let Some(record) =
+                record.filter(|record| !record.is_removed && record.primary != part.node)
+            else {
+                continue;
+            };
+            if view.state().node(&record.primary).is_some() {
+                return Err(Error::not_found(format!(
+                    "volume {} has got another primary meanwhile",
+                    saved.name
+                )));
+            }
+            names.push(saved.name);
+        }
+        Ok(names)
+    })
+    .await
+}
+
+/// Makes the part's node the primary of a volume that has none. Without a replica, the volume is made anew.
+async fn replace_primary<B: Backend>(node: &B, part: &RestorePart, name: String) -> Result<()> {
+    let shown = node
+        .change_volume(VolumeRequest::Show {
+            name: Some(name.clone()),
+        })
+        .await?;
+    if !shown.volumes.iter().any(|status| status.has_replica()) {
+        return node
+            .change_volume(VolumeRequest::Remove { name })
+            .await
+            .map(drop);
+    }
+    let promotion = VolumeRequest::Promote {
+        name: name.clone(),
+        node: part.node.to_string(),
+        is_dry_run: false,
+    };
+    node.change_volume(promotion).await?;
+    // The owner has chosen the restored data over every copy. The condition only stays if this fails.
+    if let Err(error) = node.change_volume(VolumeRequest::Dismiss { name }).await {
+        log::warn!("the restore cannot dismiss a failover: {error}");
+    }
+    Ok(())
 }
 
 async fn hold<B: Backend>(node: &B, restore: &DataRestore) -> Result<StepAnswer> {
@@ -147,6 +223,7 @@ async fn hold<B: Backend>(node: &B, restore: &DataRestore) -> Result<StepAnswer>
     // Every node is asked even while the services stop, so that a power cut then costs no data.
     let mut failure = busy;
     for part in &restore.parts {
+        without_primary(node, part).await?;
         match ask(node, part, REPLACE_FINISH_PATH, "&check=1&hold=1").await {
             Err(error) if error.kind == Kind::NotFound => return Err(error),
             Err(error) => failure = failure.or(Some(error)),
@@ -156,10 +233,10 @@ async fn hold<B: Backend>(node: &B, restore: &DataRestore) -> Result<StepAnswer>
     failure.map_or(Ok(StepAnswer::Done), Err)
 }
 
-/// Returns a service that a restore has stopped, and that still has a task on a node which is up.
+/// Returns a service that a restore holds back, and that still has a task on a node which is up.
 fn running_service(view: View<'_>) -> Option<String> {
     let services = view.state().services();
-    let mut stopped = services.filter(|service| service.spec.is_stopped_for_restore());
+    let mut stopped = services.filter(|service| view.state().is_held_for_restore(&service.spec));
     let running = stopped.find(|service| {
         view.tasks_of(&service.id).iter().any(|task| {
             matches!(task.status.state, TaskState::Starting | TaskState::Running)
@@ -169,8 +246,23 @@ fn running_service(view: View<'_>) -> Option<String> {
     running.map(|service| service.spec.name.clone())
 }
 
-async fn exchange<B: Backend>(node: &B, part: &RestorePart) -> Result<StepAnswer> {
-    let body = ask(node, part, REPLACE_FINISH_PATH, "").await?;
+async fn exchange<B: Backend>(
+    node: &B,
+    part: &RestorePart,
+    keeps_files: bool,
+) -> Result<StepAnswer> {
+    // The promotion of one volume takes the others of its group along, so the next request finds the rest.
+    if let Some(name) = without_primary(node, part).await?.pop() {
+        replace_primary(node, part, name).await?;
+        return Ok(StepAnswer::Working);
+    }
+    let body = ask(
+        node,
+        part,
+        REPLACE_FINISH_PATH,
+        &format!("&keep={keeps_files}"),
+    )
+    .await?;
     let titles: Vec<&str> = part.volumes.iter().map(|saved| saved.title()).collect();
     let mut notes = vec![format!(
         "Restored {} on {}",

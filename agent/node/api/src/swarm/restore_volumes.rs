@@ -6,15 +6,18 @@ use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use crate::images::blocking_io::BodyReader;
-use skep_backend::{Backups, RestoreWithVolumes, VolumeUpload};
+use skep_backend::{
+    Backups, Finish, MovedDirectory, RestoreWithVolumes, UploadFormat, VolumeUpload,
+};
 use skep_base::error::{Error, Result};
 use skep_control::state::BACKUP_BYTES_MAX;
 use skep_types::backup::{
     BEGIN_PATH, CANCEL_PATH, FINISH_PATH, REPLACE_BEGIN_PATH, REPLACE_CANCEL_PATH,
-    REPLACE_FINISH_PATH, REPLACE_LOOK_PATH, REPLACE_STAGE_PATH, Replacement, RestoreReport,
-    RestoreSession, SOURCES_PATH, STAGE_PATH, VOLUME_LIST_BYTES_MAX,
+    REPLACE_FETCH_PATH, REPLACE_FINISH_PATH, REPLACE_LOOK_PATH, REPLACE_STAGE_PATH, Replacement,
+    RestoreReport, RestoreSession, SOURCES_PATH, STAGE_PATH, VOLUME_LIST_BYTES_MAX,
 };
 use std::collections::BTreeMap;
+use std::path::{Component, Path};
 
 pub(super) fn routes<B: Backups>(router: &mut Router<B>) {
     router.post(BEGIN_PATH, begin);
@@ -24,6 +27,7 @@ pub(super) fn routes<B: Backups>(router: &mut Router<B>) {
     router.post(REPLACE_LOOK_PATH, look);
     router.post(REPLACE_BEGIN_PATH, begin_replacement);
     router.post(REPLACE_STAGE_PATH, stage);
+    router.post(REPLACE_FETCH_PATH, fetch);
     router.post(REPLACE_FINISH_PATH, finish_replacement);
     router.post(REPLACE_CANCEL_PATH, cancel);
     router.get(SOURCES_PATH, find_sources);
@@ -53,9 +57,18 @@ async fn stage<B: Backups>(call: Call<B>) -> Result<Reply> {
     }
     let node = call.node.clone();
     let session = call.query.text("session").to_owned();
+    let format = if call.query.flag("archive") {
+        UploadFormat::Archive {
+            moved: parse_move(call.query.text("move"))?,
+        }
+    } else if call.query.flag("tar") {
+        UploadFormat::Tar
+    } else {
+        UploadFormat::Recording
+    };
     let upload = VolumeUpload {
         names,
-        is_tar: call.query.flag("tar"),
+        format,
         data: Box::new(BodyReader::for_file(call.into_reader())),
     };
     node.stage_volumes(&session, upload).await?;
@@ -95,16 +108,32 @@ async fn begin_replacement<B: Backups>(mut call: Call<B>) -> Result<Reply> {
     }))
 }
 
+async fn fetch<B: Backups>(mut call: Call<B>) -> Result<Reply> {
+    let body = call.bytes(VOLUME_LIST_BYTES_MAX).await?;
+    let points = serde_json::from_slice(&body)
+        .map_err(|error| Error::invalid(format!("invalid list of points: {error}")))?;
+    let is_staged = call
+        .node
+        .stage_points(call.query.text("session"), points)
+        .await?;
+    Ok(response::json(&is_staged))
+}
+
 async fn finish_replacement<B: Backups>(call: Call<B>) -> Result<Reply> {
     let session = call.query.text("session").to_owned();
-    let only_checks = call.query.flag("check");
+    let finish = if call.query.flag("check") {
+        Finish::Check
+    } else if call.query.flag("keep") {
+        Finish::ExchangeAndKeep
+    } else {
+        Finish::Exchange
+    };
     let holds = call.query.flag("hold");
     let node = call.node;
     if holds {
         node.hold_replacement(&session).await?;
     }
-    let finished =
-        uninterrupted(async move { node.finish_replacement(&session, only_checks).await });
+    let finished = uninterrupted(async move { node.finish_replacement(&session, finish).await });
     Ok(response::json(&finished.await?))
 }
 
@@ -136,4 +165,32 @@ async fn uninterrupted<T: Send + 'static>(
     skep_base::threads::spawn(async move { drop(sender.try_send(step.await)) }).detach();
     let lost = |_| Error::internal("the restore ended without a result: see the agent's log");
     result.recv().await.map_err(lost)?
+}
+
+/// Parses `FROM:TO`.
+fn parse_move(text: &str) -> Result<Option<MovedDirectory>> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let relative = |text: &str| {
+        let parts = Path::new(text)
+            .components()
+            .filter(|part| *part != Component::CurDir);
+        let is_plain = parts
+            .clone()
+            .all(|part| matches!(part, Component::Normal(_)));
+        (is_plain && !text.is_empty()).then(|| parts.collect())
+    };
+    let moved = text.split_once(':').and_then(|(from, to)| {
+        Some(MovedDirectory {
+            from: relative(from)?,
+            to: relative(to)?,
+        })
+    });
+    let invalid = || {
+        Error::invalid(format!(
+            "invalid move {text:?}: write FROM:TO with relative paths, and . for the top"
+        ))
+    };
+    moved.map(Some).ok_or_else(invalid)
 }

@@ -17,7 +17,9 @@ use skep_control::engine::View;
 use skep_control::state::State;
 use skep_model::NodeId;
 use skep_model::backup::{BackupLog, DataPlace, LoggedBackup};
-use skep_model::replication::{Failover, FailoverLog, ReleaseLog, ReplicatedVolume, WaysBack};
+use skep_model::replication::{
+    Failover, FailoverLog, LocalPoint, ReleaseLog, ReplicatedVolume, RestorePoint, WaysBack,
+};
 use skep_model::stack::{StackHistory, StackRevision};
 use skep_types::timeline::{Entry, EntryKind, Timeline};
 use skep_units::shell_word;
@@ -45,6 +47,8 @@ pub(crate) struct Project {
     /// Those of `volumes` that are replicated, each with its releases.
     replicated: BTreeMap<String, ReleaseLog>,
     paths: Vec<DataPlace>,
+    /// The point of its data that has no replica.
+    pub(crate) local_point: Option<LocalPoint>,
 }
 
 impl Project {
@@ -73,6 +77,9 @@ impl Project {
             // Only the verbs of `compose` reach a stack that has been removed.
             is_compose: state.ways_back(&name).is_project || !has_services,
             replicated: replicated.collect(),
+            local_point: state
+                .record::<LocalPoint>(&name)
+                .filter(|point| point.missed.is_none()),
             foreign_volumes: by_stack.into_values().flatten().collect(),
             volumes,
             paths,
@@ -87,12 +94,39 @@ impl Project {
         }
     }
 
-    /// Names the volumes and paths that have no restore points.
-    pub(crate) fn unreplicated_places(&self) -> impl Iterator<Item = String> {
+    /// Returns the volumes and paths that have no replicas.
+    pub(crate) fn unreplicated_places(&self) -> impl Iterator<Item = &String> {
         let volumes = self.volumes.iter();
         let local = volumes.filter(|volume| !self.replicated.contains_key(*volume));
-        let paths = self.paths.iter().map(|place| place.path.clone());
-        local.map(|volume| format!("volume {volume}")).chain(paths)
+        local.chain(self.paths.iter().map(|place| &place.path))
+    }
+
+    /// Returns the local point of each volume and path, by its title.
+    pub(crate) fn local_points(&self) -> BTreeMap<String, RestorePoint> {
+        let mut points = BTreeMap::new();
+        if let Some(LocalPoint {
+            label,
+            time,
+            places,
+            ..
+        }) = &self.local_point
+        {
+            for (node, volumes) in places {
+                let point = RestorePoint {
+                    label: label.clone(),
+                    node_id: node.clone(),
+                    changed_at: *time,
+                    created_at: *time,
+                    ..RestorePoint::default()
+                };
+                points.extend(
+                    volumes
+                        .iter()
+                        .map(|saved| (saved.title().to_owned(), point.clone())),
+                );
+            }
+        }
+        points
     }
 
     /// Returns the nodes that may have its points or its kept files.

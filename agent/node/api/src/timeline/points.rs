@@ -14,17 +14,20 @@ use std::collections::BTreeMap;
 /// No release waits longer for its point.
 const POINT_SECONDS_MAX: i64 = 600;
 
-/// The points of all replicated volumes of a stack. Those with one name are one instant.
+/// The points of all data of a stack. Those with one name are one instant.
 pub(crate) struct StackPoints {
-    /// By the volume's name.
+    /// By the name of the volume, or by the path.
     pub(crate) lists: BTreeMap<String, PointList>,
 }
 
 impl StackPoints {
     pub(crate) async fn gather<B: Peers + Replicas>(node: &B, project: &Project) -> Result<Self> {
-        let mut lists = BTreeMap::new();
+        let mut lists: BTreeMap<String, PointList> = BTreeMap::new();
         for volume in project.replicated.keys() {
             lists.insert(volume.clone(), gather(node, volume).await?);
+        }
+        for (title, point) in project.local_points() {
+            lists.entry(title).or_default().points.push(point);
         }
         Ok(Self { lists })
     }
@@ -33,6 +36,17 @@ impl StackPoints {
     pub(crate) fn revision_at(&self, project: &Project, name: &str) -> Option<u64> {
         let mut points = self.lists.values().flat_map(|list| &list.points);
         let point = points.find(|point| point.label.name == name)?;
+        if project
+            .local_point
+            .as_ref()
+            .is_some_and(|local| local.label.name == name)
+        {
+            let from = point.label.release.as_ref()?.from;
+            return project
+                .history
+                .revision(from)
+                .map(|revision| revision.number);
+        }
         // A restore exchanges the files before it deploys, so this point has the backup's data.
         if let Some(step) = &point.label.release
             && let Some(next) = project.history.revision(step.to)

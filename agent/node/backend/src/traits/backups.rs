@@ -1,9 +1,10 @@
 //! The operations on backups.
 
-use crate::{ExportStream, Handle, RestoreProgress, RestoreWithVolumes, VolumeUpload};
+use crate::{ExportStream, Finish, Handle, RestoreProgress, RestoreWithVolumes, VolumeUpload};
 use skep_base::error::Result;
 use skep_model::backup::{BoundPath, HeldCopy};
 use skep_model::identity::DataCopy;
+use skep_model::replication::PointSource;
 use skep_types::backup::{ContainerFiles, FoundPath, FoundSource, Measured, Replacement};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -54,9 +55,14 @@ pub trait Backups: Handle {
     ) -> later!(Result<BTreeMap<usize, DataCopy>>);
     /// Keeps a session until it is cancelled, also through a power cut.
     fn hold_replacement(&self, session: &str) -> later!(Result<()>);
-    /// Puts the session's files in place, or with `only_checks` fails if it could not. Returns a
-    /// sentence about each older copy that it has kept.
-    fn finish_replacement(&self, session: &str, only_checks: bool) -> later!(Result<Vec<String>>);
+    /// Stages restore points of replicated volumes as a held session. Returns false while that is under way.
+    fn stage_points(
+        &self,
+        session: &str,
+        points: BTreeMap<String, PointSource>,
+    ) -> later!(Result<bool>);
+    /// Puts the session's files in place. Returns a sentence about each older copy that it has kept.
+    fn finish_replacement(&self, session: &str, finish: Finish) -> later!(Result<Vec<String>>);
     /// Deletes the staged volumes.
     fn cancel_restore(&self, session: &str) -> later!(Result<()>);
 }

@@ -5,7 +5,6 @@ use skep_base::error::Result;
 use skep_model::replication::{
     ReplicatedVolume, RestorePoint, RestoreRequest, VolumeReply, VolumeRequest,
 };
-use skep_model::stack::StackReport;
 use skep_types::replication::{PointCheck, SyncedCopy};
 use skep_types::system::CopyUsage;
 use std::collections::BTreeMap;
@@ -28,6 +27,6 @@ pub trait Replicas: Handle {
     fn copy_usage(&self) -> later!(Result<Vec<CopyUsage>>);
     /// Reads every byte of this node's restore points of a volume.
     fn verify_points(&self, name: &str) -> later!(Result<PointCheck>);
-    /// Orders a restore, on the leader. Returns the order's ID, and the report of a stack's rollback.
-    fn restore_volumes(&self, request: RestoreRequest) -> later!(Result<(u64, StackReport)>);
+    /// Begins a restore to points, on the leader, and returns its ID.
+    fn restore_volumes(&self, request: RestoreRequest) -> later!(Result<u64>);
 }

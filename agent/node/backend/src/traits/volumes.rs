@@ -1,6 +1,6 @@
 //! The operations on volumes.
 
-use crate::{ExportStream, Handle, Volume, VolumeArchive, VolumeCreate};
+use crate::{ExportStream, Handle, Volume, VolumeCreate};
 use skep_base::error::Result;
 use std::time::Duration;
 
@@ -15,14 +15,6 @@ pub trait Volumes: Handle {
     fn volume_create(&self, create: VolumeCreate) -> later!(Result<Volume>);
     /// Streams one instant of a volume as a tar. No pause of its containers exceeds `max_pause`.
     fn volume_export(&self, name: &str, max_pause: Duration) -> later!(Result<ExportStream>);
-    /// Creates a volume from a tar, or with `force` replaces an unused one's files. Without an
-    /// archive, only checks that it would begin.
-    fn volume_import(
-        &self,
-        name: &str,
-        force: bool,
-        archive: Option<VolumeArchive>,
-    ) -> later!(Result<()>);
     /// Removes a volume. Fails with 409 if it is in use, or with 404 if it is missing and `force`
     /// is not set.
     fn volume_remove(&self, name: &str, force: bool) -> later!(Result<()>);

@@ -1,11 +1,14 @@
 //! Implements [`Backups`] with `swarm` and the executor's volumes.
 
 use super::Node;
-use skep_backend::{Backups, ExportStream, RestoreProgress, RestoreWithVolumes, VolumeUpload};
+use skep_backend::{
+    Backups, ExportStream, Finish, RestoreProgress, RestoreWithVolumes, VolumeUpload,
+};
 use skep_base::error::Result;
 use skep_base::threads::unblock;
 use skep_model::backup::{BoundPath, HeldCopy, SavedVolume};
 use skep_model::identity::DataCopy;
+use skep_model::replication::PointSource;
 use skep_types::backup::{ContainerFiles, FoundPath, FoundSource, Measured, Replacement};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -114,10 +117,21 @@ impl Backups for Node {
         unblock(move || staging.hold(&session)).await
     }
 
-    async fn finish_replacement(&self, session: &str, only_checks: bool) -> Result<Vec<String>> {
+    async fn stage_points(
+        &self,
+        session: &str,
+        points: BTreeMap<String, PointSource>,
+    ) -> Result<bool> {
+        self.subsystems
+            .replication
+            .stage_points(session, points)
+            .await
+    }
+
+    async fn finish_replacement(&self, session: &str, finish: Finish) -> Result<Vec<String>> {
         let staging = self.executor().restore_staging();
         let session = session.to_owned();
-        let replaced = unblock(move || staging.replace(&session, only_checks)).await?;
+        let replaced = unblock(move || staging.replace(&session, finish)).await?;
         for name in &replaced.volumes {
             self.subsystems.replication.start_rounds(name);
         }
@@ -127,6 +141,6 @@ impl Backups for Node {
     async fn cancel_restore(&self, session: &str) -> Result<()> {
         let staging = self.executor().restore_staging();
         let session = session.to_owned();
-        unblock(move || staging.remove(&session)).await
+        unblock(move || staging.cancel(&session)).await
     }
 }

@@ -7,7 +7,6 @@ use skep_control::engine::{Request, RequestReply};
 use skep_model::replication::{
     ReplicatedVolume, RestorePoint, RestoreRequest, VolumeReply, VolumeRequest,
 };
-use skep_model::stack::StackReport;
 use skep_types::replication::{PointCheck, SyncedCopy};
 use skep_types::system::CopyUsage;
 use std::collections::BTreeMap;
@@ -53,14 +52,14 @@ impl Replicas for Node {
         self.subsystems.replication.verify_points(name).await
     }
 
-    async fn restore_volumes(&self, request: RestoreRequest) -> Result<(u64, StackReport)> {
+    async fn restore_volumes(&self, request: RestoreRequest) -> Result<u64> {
         match self
             .subsystems
             .engine
             .request(Request::RestorePoints(request))
             .await?
         {
-            RequestReply::Restoring(order, report) => Ok((order, *report)),
+            RequestReply::Restoring(id) => Ok(id),
             other => Err(Error::internal(format!("unexpected reply {other:?}"))),
         }
     }

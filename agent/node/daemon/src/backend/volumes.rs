@@ -1,7 +1,7 @@
 //! Implements [`Volumes`] with the executor.
 
 use super::Node;
-use skep_backend::{ExportStream, Volume, VolumeArchive, VolumeCreate, Volumes};
+use skep_backend::{ExportStream, Volume, VolumeCreate, Volumes};
 use skep_base::error::Result;
 use std::time::Duration;
 
@@ -20,20 +20,6 @@ impl Volumes for Node {
 
     async fn volume_export(&self, name: &str, max_pause: Duration) -> Result<ExportStream> {
         self.executor().export_volume(name, max_pause).await
-    }
-
-    async fn volume_import(
-        &self,
-        name: &str,
-        force: bool,
-        archive: Option<VolumeArchive>,
-    ) -> Result<()> {
-        let has_archive = archive.is_some();
-        self.executor().import_volume(name, force, archive).await?;
-        if has_archive {
-            self.subsystems.replication.start_rounds(name);
-        }
-        Ok(())
     }
 
     async fn volume_remove(&self, name: &str, force: bool) -> Result<()> {

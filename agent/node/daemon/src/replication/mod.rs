@@ -9,8 +9,10 @@ mod damage;
 mod handover;
 mod held;
 mod hung_disk;
+mod local_points;
 mod own_points;
 mod pipe;
+mod point_fetch;
 mod point_orders;
 mod point_stream;
 mod points;
@@ -30,8 +32,8 @@ use skep_control::engine::Input;
 use skep_control::wire::NodeRecords;
 use skep_executor::{Executor, Primaries};
 use skep_model::replication::{
-    Adoption, CopyReport, CopyReports, Epoch, Handover, Holdings, PointOrder, PointPolicy,
-    Position, Promotion, ReplicatedVolume, Step, StorageNotes, Synced,
+    Adoption, CopyReport, CopyReports, Epoch, Handover, Holdings, LocalPoint, PointOrder,
+    PointPolicy, Position, Promotion, ReplicatedVolume, Step, StorageNotes, Synced, session_name,
 };
 use skep_model::{NodeId, WallTime};
 use skep_replica::Store;
@@ -67,9 +69,12 @@ struct Orders {
     own_points: BTreeSet<String>,
     #[serde(skip)]
     handovers: BTreeMap<String, Handover>,
-    /// Never stored: only a living leader may have files exchanged.
+    /// Never stored: only a living leader waits for a point.
     #[serde(skip)]
     points: BTreeMap<String, PointOrder>,
+    /// The sessions of the local points that the leader has. `None` until this node has heard from it.
+    #[serde(skip)]
+    local_points: Option<BTreeSet<String>>,
 }
 
 impl Orders {
@@ -97,9 +102,12 @@ impl Orders {
         let handovers = policies
             .iter()
             .filter_map(|(name, policy)| Some((name.clone(), policy.handover.clone()?)));
-        let mut points = view.node_records_of::<PointOrder>();
-        // After a restart, this node would otherwise exchange the files once more.
-        points.retain(|_, order| order.failure.is_none() && order.exchanged.is_empty());
+        let points = view.node_records_of::<PointOrder>();
+        let made = view.node_records_of::<LocalPoint>().into_values();
+        let made = made
+            .filter(|point| point.missed.is_none())
+            .map(|point| session_name(point.id));
+        let local_points = Some(made.chain(points.keys().cloned()).collect());
         Self {
             own_points: own_points.map(|(name, _)| name.clone()).collect(),
             handovers: handovers.collect(),
@@ -109,6 +117,7 @@ impl Orders {
             promotions: view.node_records_of(),
             adoptions: view.node_records_of(),
             points,
+            local_points,
         }
     }
 
@@ -138,6 +147,10 @@ struct Table {
     /// Since when writes to the disk have hung.
     hung_since: Option<Synced>,
     point_orders: point_orders::Runs,
+    /// The local points that this node has last been told to keep.
+    kept_points: Option<BTreeSet<String>>,
+    /// The sessions whose points this node is fetching, each with its result once it has one.
+    fetches: BTreeMap<String, Option<Result<()>>>,
     /// The volumes of which a release needs a point on this node, because no replica took one.
     own_points_wanted: BTreeSet<String>,
     adoption_checks: BTreeMap<String, adoption::Check>,
@@ -306,6 +319,7 @@ impl Replication {
             let primaries = &self.shared.primaries;
             let points = self.point_counts();
             own.points.clear();
+            own.local_points = None;
             own.handovers.clear();
             own.volumes.retain(|name, it| {
                 it.nodes().any(|node| *node == orders.node)
@@ -431,6 +445,7 @@ impl Replication {
             notes.volumes.entry(name).or_default().final_replicas = nodes;
         }
         self.start_point_orders(&mut table, &mut notes);
+        self.delete_local_points(&mut table);
         self.check_adoptions(&mut table, &reports, &mut notes);
         self.take_over_points(&mut table, &mut notes);
         own_points::note(&table, &mut notes);

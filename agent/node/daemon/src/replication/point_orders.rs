@@ -1,12 +1,9 @@
-//! Does the primary's part in the leader's orders about restore points.
-//!
-//! Invariant: a restore replaces a volume's files only once they are in a point, or else keeps them
-//! as a local volume.
+//! Does this node's part in the leader's orders for restore points.
 
 use super::sync::order as order_round;
 use super::*;
-use skep_executor::StagedFiles;
-use skep_model::replication::{DIVERGED, OrderProgress, OrderStage, PointLabel};
+use skep_model::backup::SavedVolume;
+use skep_model::replication::{OrderProgress, OrderStage, PointLabel};
 use skep_replica::Check;
 
 /// How long a release waits for a round to a replica.
@@ -17,17 +14,18 @@ const RESTORE_ROUND_WAIT: Duration = Duration::from_secs(120);
 const OWN_ROUND_WAIT: Duration = Duration::from_secs(500);
 /// How long an order waits for the links to its volumes' replicas to start.
 const LINK_WAIT: Duration = Duration::from_secs(5);
-/// How long a restore waits for the containers that the leader counts as stopped.
-const STOP_WAIT: Duration = Duration::from_secs(30);
-/// In a volume's directory of rounds: the ID of the last order that has exchanged its files.
-const RESTORED_FILE: &str = "restored";
-/// Beside it: the ID of the last order that may have exchanged them.
-const RESTORING_FILE: &str = "restoring";
 
 /// The orders that this node works on, by their IDs, with the stage that each has finished.
 #[derive(Default)]
 pub(super) struct Runs {
     progress: BTreeMap<u64, Option<OrderProgress>>,
+}
+
+impl Runs {
+    /// Returns the sessions into which these orders may be copying.
+    pub(super) fn sessions(&self) -> impl Iterator<Item = String> {
+        self.progress.keys().map(|id| session_name(*id))
+    }
 }
 
 /// Returns the order's volumes whose primary this node has.
@@ -43,7 +41,8 @@ struct Run {
     node: Replication,
     key: String,
     volumes: Vec<String>,
-    staged: BTreeMap<String, StagedFiles>,
+    /// The data that is to get a local point.
+    places: Vec<SavedVolume>,
 }
 
 impl Replication {
@@ -51,7 +50,8 @@ impl Replication {
     pub(super) fn start_point_orders(&self, table: &mut Table, notes: &mut StorageNotes) {
         for (key, order) in &table.orders.points {
             let volumes = own_volumes(&table.orders, order);
-            if volumes.is_empty() {
+            let places = order.places.get(&table.orders.node);
+            if volumes.is_empty() && places.is_none() {
                 continue;
             }
             let progress = table
@@ -63,11 +63,14 @@ impl Replication {
                         node: self.clone(),
                         key: key.clone(),
                         volumes: volumes.clone(),
-                        staged: BTreeMap::new(),
+                        places: places.cloned().unwrap_or_default(),
                     };
                     threads::spawn(run.follow(order.id)).detach();
                     None
                 });
+            if places.is_some() {
+                notes.local_points.extend(progress.clone());
+            }
             for name in volumes {
                 notes
                     .volumes
@@ -89,7 +92,7 @@ impl Run {
             .cloned()
     }
 
-    async fn follow(mut self, id: u64) {
+    async fn follow(self, id: u64) {
         let mut finished = None;
         while let Some(order) = self.order() {
             let result = match order.stage {
@@ -97,18 +100,19 @@ impl Run {
                     smol::Timer::after(POLL).await;
                     continue;
                 }
-                OrderStage::Fetching => self.fetch(&order).await.map(|()| String::new()),
-                _ if order.is_restore() => self.restore(&order).await,
-                _ => self.add_point(&order).await.map(|()| String::new()),
+                _ if !order.sources.is_empty() => Err(Error::conflict(
+                    "the leader runs an older version than this node: finish the upgrade",
+                )),
+                stage if !self.places.is_empty() => self.copy_places(stage).await,
+                OrderStage::Preparing => self.prepare().await,
+                _ => self.add_point(&order).await,
             };
             finished = Some(order.stage);
             let progress = OrderProgress {
                 order: id,
                 stage: order.stage,
                 has_failed: result.is_err(),
-                has_exchanged: result.is_err()
-                    && self.is_marked(RESTORING_FILE).await.contains(&true),
-                message: result.unwrap_or_else(|error| error.message),
+                message: result.err().map(|error| error.message).unwrap_or_default(),
             };
             lock(&self.node.shared.table)
                 .point_orders
@@ -121,41 +125,43 @@ impl Run {
             .progress
             .remove(&id);
         self.node.wake();
-        // Removing the old files blocks.
-        threads::unblock(move || drop(self)).await;
     }
 
-    /// Returns for each volume whether this file in its directory of rounds names the order.
-    async fn is_marked(&self, file: &str) -> Vec<bool> {
-        let primaries = &self.node.shared.primaries;
-        let paths: Vec<_> = self
-            .volumes
+    async fn copy_places(&self, stage: OrderStage) -> Result<()> {
+        let node = self.node.clone();
+        let session = self.key.clone();
+        let places = self.places.clone();
+        threads::unblock(move || {
+            let staging = node.shared.executor.restore_staging();
+            if stage == OrderStage::Applying {
+                return staging.make_point(&session, &places);
+            }
+            // The point before this one gives up its room first.
+            node.delete_unwanted_points();
+            staging.prepare_point(&session, &places)
+        })
+        .await
+    }
+
+    fn is_alone(&self) -> bool {
+        let table = lock(&self.node.shared.table);
+        self.volumes
             .iter()
-            .map(|name| primaries.rounds_dir(name).join(file))
-            .collect();
-        let key = self.key.clone();
-        let names_order = move |path| std::fs::read(path).is_ok_and(|id| id == key.as_bytes());
-        threads::unblock(move || paths.into_iter().map(names_order).collect()).await
+            .all(|name| table.orders.own_points.contains(name))
     }
 
-    async fn fetch(&mut self, order: &PointOrder) -> Result<()> {
-        for (name, source) in &order.sources {
-            if !self.volumes.contains(name) || self.staged.contains_key(name) {
-                continue;
+    /// Brings this node's own replicas up to date, which get only one round a day. Other replicas are so already.
+    async fn prepare(&self) -> Result<()> {
+        if self.is_alone() {
+            for link in self.wait_for_links(true).await {
+                let name = link.volumes.keys().next().cloned().unwrap_or_default();
+                // The last round reports a failure.
+                clock::with_timeout(
+                    OWN_ROUND_WAIT,
+                    order_round(&[link], &name, Check::Timestamps),
+                )
+                .await;
             }
-            let writers = self.node.shared.primaries.writers(name);
-            if let Some(writer) = writers.iter().find(|writer| !writer.is_task) {
-                return Err(Error::conflict(format!(
-                    "container {} uses volume {name} and belongs to no service: stop that container",
-                    writer.name
-                )));
-            }
-            let staged = self.node.fetch_point(name, source).await;
-            let context = format!("cannot read point {} of volume {name}", source.point);
-            self.staged.insert(
-                name.clone(),
-                staged.map_err(|error| error.context(context))?,
-            );
         }
         Ok(())
     }
@@ -183,13 +189,10 @@ impl Run {
     /// Has a point of each volume made: on the replicas, or else on this node.
     async fn add_point(&self, order: &PointOrder) -> Result<()> {
         let table = &self.node.shared.table;
-        let is_alone = self
-            .volumes
-            .iter()
-            .all(|name| lock(table).orders.own_points.contains(name));
+        let is_alone = self.is_alone();
         let added = self.add_point_through(order, is_alone).await;
         // A restore keeps the present files by a rename, which needs no room.
-        if is_alone || order.is_restore() || added.is_ok() {
+        if is_alone || order.precedes_restore || added.is_ok() {
             return added;
         }
         lock(table)
@@ -226,87 +229,6 @@ impl Run {
         }
         lacking.is_empty().then_some(()).ok_or(failure)
     }
-
-    /// Returns how to undo it.
-    async fn restore(&mut self, order: &PointOrder) -> Result<String> {
-        // The agent has restarted, or the swarm has been restored from a backup with this order.
-        if !self.is_marked(RESTORED_FILE).await.contains(&false) {
-            return Ok("See `skep volume points` for the state before it.".to_owned());
-        }
-        self.fetch(order).await?;
-        self.wait_until_unused().await?;
-        let saved = self.add_point(order).await;
-        if let Err(error) = &saved {
-            log::warn!("no replica has a point of the state before this restore: {error}");
-        }
-        self.close_volumes().await;
-        let node = self.node.clone();
-        let mut staged = std::mem::take(&mut self.staged);
-        let key = self.key.clone();
-        let is_ordered = self.order().is_some();
-        let infix = if order.keeps_files {
-            Some(skep_types::backup::KEPT_INFIX)
-        } else {
-            saved.is_err().then_some(DIVERGED)
-        };
-        let (staged, asides) = threads::unblock(move || {
-            let asides = if is_ordered {
-                node.exchange(&mut staged, &key, infix)
-            } else {
-                Err(Error::conflict("the leader has given the restore up"))
-            };
-            (staged, asides)
-        })
-        .await;
-        self.staged = staged;
-        lock(&self.node.shared.table)
-            .busy
-            .retain(|name| !self.volumes.contains(name));
-        Ok(match asides?.join(", ") {
-            asides if asides.is_empty() => {
-                format!("The state before it is point {}.", order.label.name)
-            }
-            asides if order.keeps_files => {
-                format!("The files before it are kept as volume {asides}.")
-            }
-            asides => format!(
-                "No replica could take a point, so the files before it are kept as volume {asides}."
-            ),
-        })
-    }
-
-    async fn wait_until_unused(&self) -> Result<()> {
-        let began = Instant::now();
-        for name in &self.volumes {
-            while let Err(error) = self.node.shared.executor.check_unused(name) {
-                if began.elapsed() > STOP_WAIT {
-                    return Err(error);
-                }
-                smol::Timer::after(POLL).await;
-            }
-        }
-        Ok(())
-    }
-
-    /// Ends the volumes' rounds, so that none sends a mixture of the old files and the new.
-    async fn close_volumes(&self) {
-        loop {
-            {
-                let mut table = lock(&self.node.shared.table);
-                table.busy.extend(self.volumes.iter().cloned());
-                let mut links = table.senders.iter();
-                if !links.any(|link| {
-                    self.volumes
-                        .iter()
-                        .any(|name| link.volumes.contains_key(name))
-                }) {
-                    return;
-                }
-            }
-            self.node.wake();
-            smol::Timer::after(POLL).await;
-        }
-    }
 }
 
 impl Replication {
@@ -316,7 +238,7 @@ impl Replication {
         if !link.is_own && !self.shared.engine.view(move |view| view.is_up(&to)).await {
             return Err(Error::unavailable("the replica's node is down"));
         }
-        let limit = if order.is_restore() {
+        let limit = if order.precedes_restore {
             RESTORE_ROUND_WAIT
         } else if link.is_own {
             OWN_ROUND_WAIT
@@ -340,7 +262,7 @@ impl Replication {
             Some(error) => {
                 // An earlier round is better than nothing, but it is another instant, and so gets
                 // another name.
-                if !order.is_restore() {
+                if !order.precedes_restore {
                     let cause = format!("last round {}", order.label.cause);
                     let label = PointLabel::new(skep_executor::now(), !order.id, cause);
                     drop(self.add_point(&link, &label).await);
@@ -348,59 +270,5 @@ impl Replication {
                 Err(Error::unavailable(error))
             }
         }
-    }
-
-    /// Gives all volumes their staged files, or none. With an `infix` for their names, it returns
-    /// the local volumes that have the old files. Blocks.
-    fn exchange(
-        &self,
-        staged: &mut BTreeMap<String, StagedFiles>,
-        key: &str,
-        infix: Option<&str>,
-    ) -> Result<Vec<String>> {
-        let executor = &self.shared.executor;
-        let marker = |name: &str, file: &str| self.shared.primaries.rounds_dir(name).join(file);
-        let mark = |name: &str, file: &str| {
-            std::fs::create_dir_all(self.shared.primaries.rounds_dir(name))?;
-            disk::write(
-                &marker(name, file),
-                key.as_bytes(),
-                disk::Durability::Synced,
-            )
-        };
-        // A power cut has interrupted an earlier try, whose exchanges cannot be undone.
-        let was_begun = staged.keys().any(|name| {
-            std::fs::read(marker(name, RESTORING_FILE)).is_ok_and(|id| id == key.as_bytes())
-        });
-        let mut exchanged = 0;
-        let result = staged.iter_mut().try_for_each(|(name, files)| {
-            mark(name, RESTORING_FILE)?;
-            executor.exchange_files(name, files, infix)?;
-            exchanged += 1;
-            Ok::<_, Error>(())
-        });
-        if let Err(error) = result {
-            for (place, (name, files)) in staged.iter_mut().enumerate() {
-                if place < exchanged {
-                    executor.exchange_files(name, files, None)?;
-                }
-                if !was_begun {
-                    let _ = std::fs::remove_file(marker(name, RESTORING_FILE));
-                }
-            }
-            return Err(error);
-        }
-        for name in staged.keys() {
-            executor.confirm_exchange(name);
-            // Without the mark, a restart of the agent only repeats the exchange.
-            if let Err(error) = mark(name, RESTORED_FILE) {
-                log::warn!("volume {name}: {error}");
-            }
-            log::info!("volume {name} has returned to a restore point");
-        }
-        Ok(staged
-            .values()
-            .filter_map(|files| files.aside.clone())
-            .collect())
     }
 }

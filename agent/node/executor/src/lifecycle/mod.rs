@@ -30,7 +30,6 @@ mod task;
 mod task_containers;
 mod update;
 mod volume_export;
-mod volume_import;
 mod volume_recording;
 pub(crate) mod volume_restore;
 mod written_files;

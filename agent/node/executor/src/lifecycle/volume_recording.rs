@@ -4,6 +4,7 @@
 
 use super::Executor;
 use super::freeze::Frozen;
+use super::restore_staging::POINTS;
 use super::volume_export::{ITEMS_AHEAD, STALL_TIMEOUT, transfer_permit};
 use crate::fs::pack::ChunkWriter;
 use crate::volumes::transfer::Scratch;
@@ -30,7 +31,7 @@ const MEMORY_BYTES_MAX: u64 = 112 << 20;
 /// A disk that can clone files takes the place of that memory if it has this much room.
 const CLONING_BYTES_MIN: u64 = 1 << 30;
 /// A recording is replayed only into an empty store, so any epoch will do.
-const EPOCH: Epoch = Epoch {
+pub(super) const EPOCH: Epoch = Epoch {
     volume: 1,
     number: 1,
     id: 1,
@@ -59,12 +60,30 @@ impl Workspace {
     }
 }
 
-struct Writers<'a> {
+pub(super) struct Writers<'a> {
     executor: &'a Executor,
     names: &'a [String],
     paths: Vec<PathBuf>,
     limit: Duration,
     frozen: Option<Frozen>,
+}
+
+impl<'a> Writers<'a> {
+    pub(super) fn new(
+        executor: &'a Executor,
+        names: &'a [String],
+        paths: impl IntoIterator<Item = &'a BoundPath>,
+        limit: Duration,
+    ) -> Self {
+        let paths = paths.into_iter().map(|bound| PathBuf::from(&bound.path));
+        Self {
+            executor,
+            names,
+            paths: paths.collect(),
+            limit,
+            frozen: None,
+        }
+    }
 }
 
 impl Pause for Writers<'_> {
@@ -122,19 +141,20 @@ impl Executor {
         })
     }
 
-    fn path_source(&self, bound: &BoundPath, workspace: &Workspace) -> Result<Source> {
+    /// Returns the directory that has a bound path's files, and which of its entries those are.
+    pub(super) fn files_of(&self, bound: &BoundPath) -> Result<(PathBuf, Selection)> {
         let no_data = || Error::invalid(format!("{} is no data of an application", bound.path));
         let mut root = self.resolve_data_path(&bound.path)?.ok_or_else(no_data)?;
+        let without = bound.without.iter().map(String::as_str).chain([POINTS]);
         let mut selection = Selection {
             only: None,
-            without: bound.without.iter().map(PathBuf::from).collect(),
+            without: without.map(PathBuf::from).collect(),
         };
         if bound.is_file {
             selection.only = Some(root.file_name().ok_or_else(no_data)?.into());
             root.pop();
         }
-        let name = name_of_path(&bound.path);
-        Ok(workspace.source(&name, &root).with_selection(selection))
+        Ok((root, selection))
     }
 
     /// Returns the longest pause. Blocks.
@@ -152,7 +172,12 @@ impl Executor {
             sources.push(workspace.source(name, &volumes.export_source(name)?));
         }
         for bound in paths {
-            sources.push(self.path_source(bound, &workspace)?);
+            let (root, selection) = self.files_of(bound)?;
+            sources.push(
+                workspace
+                    .source(&name_of_path(&bound.path), &root)
+                    .with_selection(selection),
+            );
         }
         let ledgers = workspace.path(LEDGERS);
         if volumes.copy_ledgers(names, &ledgers)? {
@@ -163,16 +188,7 @@ impl Executor {
             parts.try_for_each(|part| send(items, Ok(ExportItem::Data(part.to_vec()))))
         };
         let mut output = BufWriter::with_capacity(ITEM_BYTES, ChunkWriter { send: &send_data });
-        let mut writers = Writers {
-            executor: self,
-            names,
-            paths: paths
-                .iter()
-                .map(|bound| PathBuf::from(&bound.path))
-                .collect(),
-            limit: max_pause,
-            frozen: None,
-        };
+        let mut writers = Writers::new(self, names, paths, max_pause);
         let outcome = match record_round(&mut sources, &mut output, &mut writers) {
             Ok(outcome) => outcome,
             Err(RoundError::PauseTooShort { needed, .. }) => {

@@ -155,18 +155,13 @@ fn restore_with(
         keep_files: choice == Choice::Keep,
         with_access_keys: false,
     };
-    let request_bytes_max = if node.script().fits_one_request {
-        DEPLOY_BYTES_MAX
-    } else {
-        0
-    };
+
     restore_opened(
         &node.client(),
         &options,
         node::nodes(),
         &source,
         backup_of(specs),
-        request_bytes_max,
     )
 }
 
@@ -188,61 +183,15 @@ fn assert_restored(swarm: &Swarm, before: &Swarm, case: &str) {
     assert_eq!(swarm.restored.len(), 2, "{case}");
 }
 
-fn assert_safe(swarm: &Swarm, before: &Swarm, message: &str, case: &str) {
-    let case = format!("{case}: {message}");
-    for (name, spec) in &before.services {
-        let now = swarm.services.get(name).expect(&case);
-        let is_named = now.is_stopped_for_restore() && message.contains(name);
-        assert!(runs(now) == runs(spec) || is_named, "{name} in {case}");
+#[test]
+fn a_client_that_is_cut_off_at_any_request_leaves_all_or_nothing_to_the_leader() {
+    for before in [running_swarm(), Swarm::default()] {
+        fail_each_request(&before);
     }
-    let has_mixed_data = swarm.restored.len() == 1;
-    assert!(
-        !has_mixed_data || !swarm.services.values().any(runs),
-        "{case}"
-    );
 }
 
 fn fail_each_request(before: &Swarm) {
     for (index, request) in requests_of_a_restore(before).iter().enumerate() {
-        for fault in Fault::ALL {
-            let case = format!("{fault:?} of {index}, {} {}", request.method, request.path);
-            let node = ScriptedNode::start(before.clone());
-            node.fail(index, fault);
-            if let Err(Exit { message, .. }) = restore(&node) {
-                let swarm = node.script().clone();
-                assert_safe(&swarm, before, &message, &case);
-                if message.contains("nothing was restored") {
-                    assert!(swarm.restored.is_empty(), "{case}");
-                    let is_undone = swarm.services == before.services;
-                    assert!(is_undone || fault == Fault::Disconnect, "{case}");
-                }
-                // A second run on an unchanged swarm would only repeat the one without a fault.
-                if swarm == *before {
-                    continue;
-                }
-                node.heal();
-                restore(&node).expect(&case);
-            }
-            assert_restored(&node.script(), before, &case);
-        }
-    }
-}
-
-#[test]
-fn after_any_failed_request_no_service_is_lost_and_a_second_run_finishes() {
-    fail_each_request(&running_swarm());
-}
-
-#[test]
-fn after_any_failed_request_on_a_new_card_a_second_run_finishes() {
-    fail_each_request(&Swarm::default());
-}
-
-#[test]
-fn a_client_that_is_cut_off_at_any_request_leaves_all_or_nothing_to_the_leader() {
-    let mut before = running_swarm();
-    before.fits_one_request = true;
-    for (index, request) in requests_of_a_restore(&before).iter().enumerate() {
         let replaces_files =
             request.path.ends_with("/finish") && request.parameter("check").is_none();
         assert!(!request.path.ends_with("/update") && !replaces_files);
@@ -258,7 +207,7 @@ fn a_client_that_is_cut_off_at_any_request_leaves_all_or_nothing_to_the_leader()
                     "{case}"
                 );
             } else {
-                assert_restored(&swarm, &before, &case);
+                assert_restored(&swarm, before, &case);
                 assert!(!case.contains("nothing was restored"), "{case}");
             }
         }
@@ -287,7 +236,7 @@ fn only_files_that_descend_from_the_backups_stay_without_a_choice() {
             (Choice::Replace, Some(true)),
         ] {
             let node = ScriptedNode::start(Swarm::default());
-            node.script().fits_one_request = true;
+
             node.script().copies.insert("a_one".into(), present.clone());
             let outcome = restore_with(&node, &own_services("saved"), choice);
             let swarm = node.script().clone();
@@ -303,38 +252,19 @@ fn only_files_that_descend_from_the_backups_stay_without_a_choice() {
 }
 
 #[test]
-fn a_second_run_that_fails_starts_nothing_on_half_of_the_data() {
-    let before = running_swarm();
-    let requests = requests_of_a_restore(&before);
-    let last_exchange = requests
-        .iter()
-        .rposition(|request| request.path.ends_with("/finish"));
-    let node = ScriptedNode::start(before.clone());
-    node.fail(last_exchange.unwrap(), Fault::Error);
-    restore(&node).unwrap_err();
-    assert_eq!(node.script().restored.len(), 1);
-    node.script().busy = Some("a_one");
-    node.script().is_busy_late = true;
-    let message = restore(&node).unwrap_err().message;
-    assert_safe(&node.script(), &before, &message, "the second run");
-}
-
-#[test]
-fn a_volume_that_a_container_mounts_costs_no_service() {
-    for is_late in [false, true] {
+fn a_refused_restore_has_changed_nothing() {
+    for lost in ["Lost", "Ready"] {
         let mut before = running_swarm();
         before.busy = Some("a_two");
-        before.is_busy_late = is_late;
+        before.services.retain(|_, spec| spec.mode.is_global());
+        before.replica_of_lost_primary = Some(lost);
         let node = ScriptedNode::start(before.clone());
         let message = restore(&node).unwrap_err().message;
-        assert!(message.starts_with("nothing was restored"), "{message}");
-        assert_eq!(node.script().services, before.services);
-        assert!(node.script().restored.is_empty());
-        let has_stopped = node
-            .requests()
-            .iter()
-            .any(|request| request.path.ends_with("/update"));
-        assert_eq!(has_stopped, is_late);
+        assert!(
+            message.starts_with("nothing was restored") && message.contains("in use"),
+            "{message}"
+        );
+        assert!(*node.script() == before);
     }
 }
 

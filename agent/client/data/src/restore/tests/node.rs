@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use skep_client::scripted::{Reply, Request, Script};
-use skep_control::state::{may_run_on, uses_saved};
+use skep_control::state::may_run_on;
 use skep_model::ServiceSpec;
 use skep_model::backup::SavedVolume;
 use skep_model::data_restore::{DataRestore, Handover, RestoreStage};
@@ -23,14 +23,13 @@ pub(super) struct Swarm {
     pub(super) restored: BTreeMap<String, String>,
     /// The volume that a standalone container mounts.
     pub(super) busy: Option<&'static str>,
-    /// That container starts only after the containers have been listed.
-    pub(super) is_busy_late: bool,
+    /// Volume `a_one` has lost its primary, and has a replica in this state on node `one`.
+    pub(super) replica_of_lost_primary: Option<&'static str>,
     /// The directories that the nodes have.
     pub(super) paths: BTreeSet<String>,
     /// What the nodes have in the place of each volume, by its name.
     pub(super) copies: BTreeMap<String, DataCopy>,
-    /// The services fit one request, so the leader takes the restore over. It finishes it at once.
-    pub(super) fits_one_request: bool,
+    /// The leader finishes a restore at once.
     record: Option<DataRestore>,
     sessions: BTreeMap<String, Session>,
 }
@@ -77,6 +76,16 @@ impl Swarm {
             self.restored
                 .extend(names.map(|name| (name, part.node.to_string())));
         }
+        let report = StackReport {
+            revision: Some(1),
+            ..StackReport::default()
+        };
+        let reports = handover
+            .plan
+            .stacks
+            .keys()
+            .map(|stack| (stack.clone(), report.clone()))
+            .collect();
         for body in handover.plan.stacks.into_values() {
             self.put(serde_json::from_value::<Deploy>(body).unwrap().services);
         }
@@ -84,6 +93,7 @@ impl Swarm {
         self.record = Some(DataRestore {
             id: handover.id,
             stage: RestoreStage::Done,
+            reports,
             ..DataRestore::default()
         });
     }
@@ -100,6 +110,9 @@ impl Swarm {
             }
             "begin" => {
                 let Replacement { volumes, .. } = request.json();
+                if volumes.values().any(|saved| self.busy == Some(&saved.name)) {
+                    return Reply::error(409, "the volume is in use");
+                }
                 let wanted = volumes.keys().copied().collect();
                 let volumes = volumes.into_values().collect();
                 self.sessions
@@ -108,25 +121,10 @@ impl Swarm {
             }
             "stage" => self.sessions.get_mut(&node).unwrap().staged += 1,
             "cancel" => drop(self.sessions.remove(&node)),
-            _ => {
-                let session = &self.sessions[&node];
-                assert_eq!(session.staged, session.volumes.len());
-                let is_used = |saved: &SavedVolume| {
-                    self.busy == Some(&saved.name)
-                        || self
-                            .services
-                            .values()
-                            .any(|spec| runs(spec) && uses_saved(spec, saved))
-                };
-                if session.volumes.iter().any(is_used) {
-                    return Reply::error(409, "the volume is in use");
-                }
-                if request.parameter("check").is_none() {
-                    for saved in self.sessions.remove(&node).unwrap().volumes {
-                        self.restored.insert(saved.name, node.clone());
-                    }
-                }
-            }
+            _ => assert!(
+                request.parameter("check").is_some(),
+                "only the leader exchanges files"
+            ),
         }
         Reply::json(&())
     }
@@ -137,6 +135,20 @@ impl Script for Swarm {
         let path = request.path.trim_start_matches("/skep/v1");
         let parts: Vec<&str> = path.split('/').skip(1).collect();
         match (request.method.as_str(), &parts[..]) {
+            (method, ["replicated-volumes"]) if let Some(state) = self.replica_of_lost_primary => {
+                let mut copies = vec![
+                    json!({"NodeID": "gone", "State": "Lost"}),
+                    json!({"NodeID": "one", "State": state}),
+                ];
+                if method == "POST" {
+                    assert_eq!(
+                        request.json::<serde_json::Value>()["Promote"]["IsDryRun"],
+                        true
+                    );
+                    copies.reverse();
+                }
+                Reply::json(&json!({"Volumes": [{"Name": "a_one", "Copies": copies}]}))
+            }
             (
                 "GET",
                 ["data" | "replicated-volumes" | "networks"] | ["swarm", "backup", "images"],
@@ -149,10 +161,7 @@ impl Script for Swarm {
                     .iter()
                     .map(|(name, node)| json!({"Name": name, "NodeID": node})),
             ),
-            ("GET", ["containers", "json"]) => {
-                let listed = self.busy.iter().filter(|_| !self.is_busy_late);
-                list(listed.map(|name| json!({"Names": ["/shell"], "Mounts": [{"Name": name}]})))
-            }
+
             ("GET", ["data", "sources"]) => {
                 let path = request.parameter("path").unwrap();
                 let found = if self.paths.contains(&path) {
@@ -176,20 +185,10 @@ impl Script for Swarm {
                     ),
                 )
             }
-            ("POST", ["services", "create"] | ["services", _, "update"]) => {
-                self.put([request.json()]);
-                Reply::json(&())
-            }
+
             ("POST", ["stacks", _, "deploy"]) => {
-                let deploy: Deploy = request.json();
-                if !deploy.options.dry_run {
-                    self.put(deploy.services);
-                }
-                let report = StackReport {
-                    revision: Some(1),
-                    ..StackReport::default()
-                };
-                Reply::json(&report)
+                assert!(request.json::<Deploy>().options.dry_run);
+                Reply::json(&StackReport::default())
             }
             ("GET", ["stacks", _]) => {
                 let revision = StackRevision {

@@ -5,8 +5,8 @@ use skep_backend::{
     Alerts, AttachOptions, AttachedIo, Backups, ContainerStdio, Event, EventSubscription, Events,
     ExportStream, Images, JoinRequest, LocalDocker, LogQuery, LogStream, Machine, Membership,
     NetworkSnapshot, Networks, OperatingSystem, Replicas, RestoreProgress, RestoreWithVolumes,
-    SiteLeader, Stacks, SwarmImages, TerminalSize, Upgrades, Volume, VolumeArchive, VolumeCreate,
-    VolumeUpload, Volumes,
+    SiteLeader, Stacks, SwarmImages, TerminalSize, Upgrades, Volume, VolumeCreate, VolumeUpload,
+    Volumes,
 };
 use skep_base::error::{Error, Result};
 use skep_control::distribution::copies::Removal;
@@ -179,7 +179,8 @@ impl Backups for Stub {
         async fn begin_replacement(Replacement) -> Result<String>;
         async fn look_before_replacement(Replacement) -> Result<BTreeMap<usize, DataCopy>>;
         async fn hold_replacement(&str) -> Result<()>;
-        async fn finish_replacement(&str, bool) -> Result<Vec<String>>;
+        async fn stage_points(&str, BTreeMap<String, skep_model::replication::PointSource>) -> Result<bool>;
+        async fn finish_replacement(&str, skep_backend::Finish) -> Result<Vec<String>>;
     }
 
     empty! {
@@ -201,7 +202,7 @@ impl Replicas for Stub {
         async fn restore_points(&str) -> Result<Vec<RestorePoint>>;
         async fn copy_usage() -> Result<Vec<skep_types::system::CopyUsage>>;
         async fn verify_points(&str) -> Result<PointCheck>;
-        async fn restore_volumes(RestoreRequest) -> Result<(u64, StackReport)>;
+        async fn restore_volumes(RestoreRequest) -> Result<u64>;
     }
 
     empty! {
@@ -237,7 +238,6 @@ impl Volumes for Stub {
         async fn volume(&str) -> Result<Volume>;
         async fn volume_create(VolumeCreate) -> Result<Volume>;
         async fn volume_export(&str, Duration) -> Result<ExportStream>;
-        async fn volume_import(&str, bool, Option<VolumeArchive>) -> Result<()>;
         async fn volume_remove(&str, bool) -> Result<()>;
     }
 

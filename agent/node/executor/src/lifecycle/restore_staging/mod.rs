@@ -1,19 +1,24 @@
-//! Holds the volumes and paths of a backup until all of them have arrived. Calls block.
+//! Holds the files of a backup, a tar or a restore point until all have arrived, and then exchanges them for
+//! those of volumes and paths. Calls block.
 //!
 //! Invariants: a restore that fails before its last step changes nothing. A restore replaces files
 //! only if its request allows that.
 
+mod archive;
+mod local_point;
 mod path;
 mod sessions;
+mod users;
 mod volume;
 
+pub(super) use path::POINTS;
 pub use sessions::StagedSession;
 
 use super::Executor;
 use crate::volumes::transfer::check_room;
 use crate::volumes::{Volumes, check_name};
 use path::PathTarget;
-use skep_backend::VolumeUpload;
+use skep_backend::{Finish, UploadFormat, VolumeUpload};
 use skep_backup::unpack::{self, LEDGERS};
 use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
@@ -24,7 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// In a session's directory: its [`Replacement`].
@@ -40,11 +45,17 @@ pub struct RestoreStaging {
 }
 
 struct Session {
+    id: String,
     dir: PathBuf,
     plan: Replacement,
 }
 
 impl Session {
+    fn volume(&self, number: usize) -> Result<&SavedVolume> {
+        let saved = self.plan.volumes.get(&number);
+        saved.ok_or_else(|| Error::invalid(format!("the restore has no volume {number}")))
+    }
+
     fn done_file(&self, number: usize) -> PathBuf {
         self.dir.join(format!("{number}.done"))
     }
@@ -87,18 +98,25 @@ impl RestoreStaging {
         &self.executor.inner.mounts.volumes
     }
 
-    fn session(&self, id: &str) -> Result<Session> {
-        let dir = self.volumes().restore_dir().join(id);
+    fn session_dir(&self, id: &str) -> Result<PathBuf> {
         let is_id = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let plan = is_id
-            .then(|| disk::read_record(&dir.join(PLAN_FILE)))
-            .transpose()?;
-        let Some(plan) = plan.flatten() else {
+        is_id
+            .then(|| self.volumes().restore_dir().join(id))
+            .ok_or_else(lost)
+    }
+
+    fn session(&self, id: &str) -> Result<Session> {
+        let dir = self.session_dir(id)?;
+        let Some(plan) = disk::read_record(&dir.join(PLAN_FILE))? else {
             // The session may be on a disk that is mounted late.
             let disk = self.volumes().check_disk();
             return Err(disk.map_or_else(|error| Error::unavailable(error.message), |()| lost()));
         };
-        Ok(Session { dir, plan })
+        Ok(Session {
+            id: id.to_owned(),
+            dir,
+            plan,
+        })
     }
 
     fn target(&self, bound: &BoundPath) -> Result<PathTarget> {
@@ -112,6 +130,15 @@ impl RestoreStaging {
         let resolved = resolved.ok_or_else(no_data)?;
         crate::disks::check_former_disk(&resolved, bound.disk.as_ref())?;
         Ok(PathTarget::new(resolved, bound))
+    }
+
+    fn staged_target(&self, session: &Session, bound: &BoundPath) -> Result<PathTarget> {
+        let target = self.target(bound)?;
+        Ok(if session.plan.is_point {
+            target.of_point(&session.dir)
+        } else {
+            target
+        })
     }
 
     /// Returns true if the node has files at the place of this volume or path.
@@ -174,55 +201,77 @@ impl RestoreStaging {
         )))
     }
 
-    fn check(&self, saved: &SavedVolume, may_have_files: bool) -> Result<()> {
+    /// `awaits_primary` says that the leader has yet to give a replicated volume to this node.
+    fn check(&self, saved: &SavedVolume, may_have_files: bool, awaits_primary: bool) -> Result<()> {
         let volumes = self.volumes();
         self.check_disk(saved)?;
-        if let Some(bound) = &saved.bound {
-            self.target(bound)?.check_replaceable()?;
-        } else {
+        let Some(bound) = &saved.bound else {
+            check_name(&saved.name)?;
             volumes.wait_until_prepared(&saved.name);
-            volumes.check_replaceable(&saved.name, true)?;
-            volumes.check_open(&saved.name, false)?;
-        }
-        if self.has_files(saved)? && !may_have_files {
+            if !awaits_primary {
+                volumes.check_open(&saved.name, false)?;
+            }
+            return volumes.check_replaceable(&saved.name, may_have_files);
+        };
+        let target = self.target(bound)?;
+        target.check_replaceable()?;
+        if target.has_files() && !may_have_files {
             return Err(Error::conflict(format!(
                 "{} has files, which the backup's would replace: add --force",
-                saved.title()
+                bound.path
             )));
         }
         Ok(())
     }
 
-    /// Checks that the plan can be carried out, ends earlier sessions, and returns a new one.
+    /// Checks that the plan can be carried out, ends the earlier sessions for its data, and returns a new one.
     pub fn begin(&self, plan: &Replacement) -> Result<String> {
+        let id = crate::id::random_id()?;
+        self.begin_as(&id, plan).map(|()| id)
+    }
+
+    /// Like [`Self::begin`], for a session that the leader has named.
+    pub fn begin_as(&self, id: &str, plan: &Replacement) -> Result<()> {
         self.volumes().check_disk()?;
         for saved in plan.volumes.values() {
-            self.check(saved, plan.replaces_files)?;
-        }
-        for earlier in self.sessions() {
-            // The client of a restore has waited for the fleet's last one, and that of an import has not.
-            if !earlier.is_held || plan.keeps_files {
-                self.discard(&earlier);
+            self.check(
+                saved,
+                plan.replaces_files,
+                plan.without_primary.contains(&saved.name),
+            )?;
+            if !plan.is_point {
+                self.check_standalone_users(saved)?;
             }
         }
-        let root = self.volumes().restore_dir();
-        let id = crate::id::random_id()?;
-        let dir = root.join(&id);
+        let titles: BTreeSet<&str> = plan.volumes.values().map(SavedVolume::title).collect();
+        for earlier in self.sessions().iter().filter(|_| !plan.is_point) {
+            // The client of a restore has waited for the fleet's last one, and that of an import has not.
+            let is_abandoned = !earlier.is_point && (!earlier.is_held || plan.keeps_files);
+            if is_abandoned
+                && earlier
+                    .titles
+                    .iter()
+                    .any(|title| titles.contains(title.as_str()))
+            {
+                self.discard(earlier);
+            }
+        }
+        let dir = self.session_dir(id)?;
         let created = DirBuilder::new().mode(0o700).recursive(true).create(&dir);
         created.map_err(|error| disk::io_error("mkdir", &dir, &error))?;
-        disk::write_record(&dir.join(PLAN_FILE), plan, Durability::Synced)?;
-        Ok(id)
+        disk::write_record(&dir.join(PLAN_FILE), plan, Durability::Synced)
     }
 
     /// Makes the volumes of an upload durable.
     pub fn stage(&self, id: &str, mut upload: VolumeUpload) -> Result<()> {
         let session = self.session(id)?;
+        if let UploadFormat::Archive { moved } = &mut upload.format {
+            return self.stage_archive(&session, 0, &mut upload.data, moved.take());
+        }
         let mut targets = BTreeMap::new();
         let mut titles = Vec::new();
         for (number, name) in &upload.names {
-            let saved = session.plan.volumes.get(number);
-            let saved =
-                saved.ok_or_else(|| Error::invalid(format!("the restore has no volume {name}")))?;
+            let saved = session.volume(*number)?;
             let target = match &saved.bound {
                 Some(bound) => self.target(bound)?.prepare()?,
                 None => session.dir.join(number.to_string()),
@@ -274,14 +323,14 @@ impl RestoreStaging {
                 self.volumes().remove(&saved.name)?;
             }
         }
-        self.switch(&session, false)?;
+        self.switch(&session, Finish::Exchange)?;
         self.remove(id)
     }
 
-    /// Puts all of a session's files in place, and ends it unless it is held. With `only_checks`, it
-    /// fails if it could not.
-    pub fn replace(&self, id: &str, only_checks: bool) -> Result<Replaced> {
-        let session = self.session(id)?;
+    /// Puts all of a session's files in place, and ends it unless it is held.
+    pub fn replace(&self, id: &str, finish: Finish) -> Result<Replaced> {
+        let mut session = self.session(id)?;
+        session.plan.keeps_files |= finish == Finish::ExchangeAndKeep;
         let mut all = session.plan.volumes.iter();
         if let Some((_, saved)) = all.find(|(number, _)| !session.done_file(**number).exists()) {
             return Err(Error::conflict(format!(
@@ -289,8 +338,8 @@ impl RestoreStaging {
                 saved.title()
             )));
         }
-        let notes = self.switch(&session, only_checks)?;
-        if only_checks {
+        let notes = self.switch(&session, finish)?;
+        if finish == Finish::Check {
             return Ok(Replaced::default());
         }
         if !session.is_held()
@@ -307,38 +356,27 @@ impl RestoreStaging {
         Ok(Replaced { volumes, notes })
     }
 
-    fn switch(&self, session: &Session, only_checks: bool) -> Result<Vec<String>> {
+    fn switch(&self, session: &Session, finish: Finish) -> Result<Vec<String>> {
         let _lock = session.lock()?;
-        for (number, saved) in &session.plan.volumes {
+        let plan = &session.plan;
+        for (number, saved) in &plan.volumes {
             let has_begun = session.intent_file(*number).exists();
-            self.check(saved, session.plan.replaces_files || has_begun)?;
+            let awaits_primary =
+                finish == Finish::Check && plan.without_primary.contains(&saved.name);
+            self.check(saved, plan.replaces_files || has_begun, awaits_primary)?;
+            // One exclusive write would end the watch of a path below it, so each is taken again in its turn.
+            self.watch_unused(saved)?;
         }
-        let executor = &self.executor;
-        let mut watches = Vec::new();
-        for saved in session.plan.volumes.values() {
-            watches.push(match &saved.bound {
-                Some(bound) => executor
-                    .watch_unused_trees(&bound.path, executor.aliases(Path::new(&bound.path)))?,
-                None => executor.watch_unused(&saved.name)?,
-            });
-        }
-        if only_checks {
+        if finish == Finish::Check {
             return Ok(Vec::new());
         }
-        // One exclusive write would end the watch of a path below it, so each is taken in its turn.
-        drop(watches);
         let mut ordered: Vec<_> = session.plan.volumes.iter().collect();
         ordered.sort_by_key(|(_, saved)| saved.title());
         let mut notes = Vec::new();
         for (number, saved) in ordered {
             let title = saved.title();
-            let watch = match &saved.bound {
-                Some(_) => {
-                    executor.watch_unused_trees(title, executor.aliases(Path::new(title)))?
-                }
-                None => executor.watch_unused(title)?,
-            };
-            let _writing = watch
+            let _writing = self
+                .watch_unused(saved)?
                 .into_exclusive("a restore is replacing its files")
                 .ok_or_else(|| {
                     Error::conflict(format!(
@@ -347,12 +385,12 @@ impl RestoreStaging {
                 })?;
             let kept = match &saved.bound {
                 Some(bound) => self
-                    .target(bound)?
+                    .staged_target(session, bound)?
                     .switch(KEPT_INFIX, &session.intent_file(*number)),
                 None => self.switch_volume(session, *number, saved),
             };
             let kept = kept.map_err(|error| error.context(format!("failed to restore {title}")))?;
-            executor.note_placed(title);
+            self.executor.note_placed(title);
             notes
                 .extend(kept.map(|kept| format!("The files that {title} had are kept as {kept}.")));
         }
@@ -377,7 +415,7 @@ fn unpack_upload(
     let parents = targets.values().filter_map(|target| target.parent());
     let disks: Vec<File> = parents.map(File::open).collect::<io::Result<_>>()?;
     let ledgers = session.dir.join(LEDGERS);
-    if upload.is_tar {
+    if matches!(upload.format, UploadFormat::Tar) {
         let target = targets.values().next().map(PathBuf::as_path);
         unpack::tar(&mut upload.data, target, &check_room)?;
     } else {

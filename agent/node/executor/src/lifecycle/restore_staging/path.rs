@@ -1,4 +1,4 @@
-//! Puts a backup's files at a path of the node that services bind. Calls block.
+//! Puts staged files at a path of the node that services bind. Calls block.
 //!
 //! Invariants:
 //! - What the path had is never deleted. It stays under a name of its own, with its identity.
@@ -10,7 +10,7 @@ use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
 use skep_base::files::resolve_symlinks;
 use skep_base::mount_check::Mounts;
-use skep_model::backup::BoundPath;
+use skep_model::backup::{BoundPath, name_of_path};
 use skep_model::project_files::OwnedDirectory;
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -18,6 +18,8 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, chown};
 use std::path::{Component, Path, PathBuf};
 
 const STAGING: &str = ".skep-restore";
+/// The same for local restore points, each of which has a directory in it.
+pub(crate) const POINTS: &str = ".skep-point";
 /// The root of an ext4 file system has this directory.
 const LOST_AND_FOUND: &str = "lost+found";
 
@@ -36,7 +38,7 @@ fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir)? {
         let name = entry?.file_name();
-        if name != STAGING && name != LOST_AND_FOUND && name != CONSENT_FILE {
+        if name != STAGING && name != POINTS && name != LOST_AND_FOUND && name != CONSENT_FILE {
             names.push(name.into());
         }
     }
@@ -51,15 +53,19 @@ fn is_taken(path: &Path) -> bool {
     path.symlink_metadata().is_ok()
 }
 
+/// Returns a hidden directory on the disk of `path`.
+fn beside(path: &Path, is_mount_point: bool, ending: &str) -> PathBuf {
+    if is_mount_point {
+        return path.join(ending);
+    }
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    path.with_file_name(format!(".{name}{ending}"))
+}
+
 impl PathTarget {
     pub(super) fn new(path: PathBuf, bound: &BoundPath) -> Self {
         let is_mount_point = Mounts::read().is_mounted(&path);
-        let staging = if is_mount_point {
-            path.join(STAGING)
-        } else {
-            let name = path.file_name().unwrap_or_default().to_string_lossy();
-            path.with_file_name(format!(".{name}{STAGING}"))
-        };
+        let staging = beside(&path, is_mount_point, STAGING);
         let is_plain = |path: &PathBuf| {
             path.components()
                 .all(|part| matches!(part, Component::Normal(_)))
@@ -73,6 +79,26 @@ impl PathTarget {
             without: without.chain([CONSENT_FILE.into()]).collect(),
             staging,
         }
+    }
+
+    /// Returns the target whose files are those of a local point. They are in the directory `session` if that
+    /// is on their disk, because a point stays for a day, and must not be in the owner's way.
+    pub(super) fn of_point(mut self, session: &Path) -> Self {
+        let mounts = Mounts::read();
+        self.staging = if mounts.mount_point_of(&self.path)
+            == mounts.mount_point_of(&resolve_symlinks(session))
+        {
+            session.join(name_of_path(&self.path.to_string_lossy()))
+        } else {
+            beside(&self.path, self.is_mount_point, POINTS)
+                .join(session.file_name().unwrap_or_default())
+        };
+        self
+    }
+
+    /// Returns the directory with the staged files.
+    pub(super) fn tree(&self) -> PathBuf {
+        self.staging.join("tree")
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -119,7 +145,7 @@ impl PathTarget {
             DirBuilder::new().mode(0o700).create(&self.staging)
         };
         create().map_err(|error| disk::io_error("mkdir", &self.staging, &error))?;
-        Ok(self.staging.join("tree"))
+        Ok(self.tree())
     }
 
     pub(super) fn discard(&self) -> Result<()> {
@@ -127,7 +153,13 @@ impl PathTarget {
             return Ok(());
         }
         disk::remove_tree(&self.staging)
-            .map_err(|error| disk::io_error("remove", &self.staging, &error))
+            .map_err(|error| disk::io_error("remove", &self.staging, &error))?;
+        let points = beside(&self.path, self.is_mount_point, POINTS);
+        if self.staging.starts_with(&points) {
+            // It stays if another point is in it.
+            let _ = fs::remove_dir(points);
+        }
+        Ok(())
     }
 
     /// Returns the path that has the replaced files, if there were any. `kept` precedes its number.
@@ -162,7 +194,7 @@ impl PathTarget {
     }
 
     fn rename(&self, aside: &Path) -> io::Result<()> {
-        let tree = self.staging.join("tree");
+        let tree = self.tree();
         if !tree.exists() {
             return Ok(());
         }
@@ -181,7 +213,7 @@ impl PathTarget {
     }
 
     fn move_entries(&self, aside: &Path, kept: &str) -> io::Result<()> {
-        let tree = self.staging.join("tree");
+        let tree = self.tree();
         // The tree takes this name once all old files are gone, so no new one is taken for an old one.
         let moving = self.staging.join("moving");
         if tree.exists() {

@@ -15,6 +15,9 @@ const HELD_FILE: &str = "held";
 pub struct StagedSession {
     pub id: String,
     pub is_held: bool,
+    /// It is a local restore point.
+    pub is_point: bool,
+    pub(super) titles: Vec<String>,
     /// It changes with each upload.
     changed: Option<SystemTime>,
 }
@@ -32,10 +35,23 @@ impl RestoreStaging {
             return Vec::new();
         }
         let entries = fs::read_dir(volumes.restore_dir()).into_iter().flatten();
-        let sessions = entries.flatten().map(|entry| StagedSession {
-            id: entry.file_name().to_string_lossy().into_owned(),
-            is_held: may_exist(&entry.path().join(HELD_FILE)),
-            changed: entry.metadata().and_then(|found| found.modified()).ok(),
+        let sessions = entries.flatten().map(|entry| {
+            let id = entry.file_name().to_string_lossy().into_owned();
+            let plan = self
+                .session(&id)
+                .map(|session| session.plan)
+                .unwrap_or_default();
+            StagedSession {
+                id,
+                is_held: may_exist(&entry.path().join(HELD_FILE)),
+                is_point: plan.is_point,
+                titles: plan
+                    .volumes
+                    .values()
+                    .map(|saved| saved.title().to_owned())
+                    .collect(),
+                changed: entry.metadata().and_then(|found| found.modified()).ok(),
+            }
         });
         sessions.collect()
     }
@@ -52,13 +68,24 @@ impl RestoreStaging {
         disk::write(&dir.join(HELD_FILE), b"", Durability::Synced)
     }
 
+    /// Ends the session of a restore that has ended. A local point outlasts a restore that was undone.
+    pub fn cancel(&self, id: &str) -> Result<()> {
+        if self.session(id)?.plan.is_point {
+            return Ok(());
+        }
+        self.remove(id)
+    }
+
     /// Deletes what a session has staged.
-    pub fn remove(&self, id: &str) -> Result<()> {
+    pub(super) fn remove(&self, id: &str) -> Result<()> {
         let session = self.session(id)?;
         let _lock = session.lock()?;
         for bound in session.plan.volumes.values().flat_map(|saved| &saved.bound) {
             // A disk that is gone must not keep the rest on the card.
-            if let Err(error) = self.target(bound).and_then(|target| target.discard()) {
+            if let Err(error) = self
+                .staged_target(&session, bound)
+                .and_then(|target| target.discard())
+            {
                 log::warn!(
                     "a restore may have left files beside {}: {error}",
                     bound.path

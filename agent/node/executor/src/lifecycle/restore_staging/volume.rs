@@ -1,4 +1,4 @@
-//! Puts a backup's files into a named volume. Calls block.
+//! Puts staged files into a named volume. Calls block.
 //!
 //! Invariant: after a power cut, a second call finishes the first, and exchanges nothing twice.
 

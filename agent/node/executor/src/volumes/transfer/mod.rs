@@ -7,8 +7,6 @@
 //! | `placement` | puts those files where the volume's mounts look for them |
 //! | `scratch`, `list` | temporary directories beside the volumes, and lists in them |
 //! | `memory` | a temporary directory that needs no disk |
-//!
-//! Invariant: an import changes a volume with one rename, after all its files are durable.
 
 mod entries;
 mod list;
@@ -22,12 +20,10 @@ pub(crate) use entries::append_tree;
 pub(crate) use scratch::{Scratch, check_room, room_of};
 pub(crate) use snapshot::Snapshot;
 
-use super::{DATA, RECORD, Volume, Volumes, check_name, read_record};
+use super::{DATA, Volumes, check_name};
 use crate::identity;
-use rustix::fs::{CWD, RenameFlags};
+use skep_base::disk;
 use skep_base::error::{Error, Result};
-use skep_base::mutex::lock;
-use skep_base::{damage, disk, mirror};
 use skep_base::{files::resolve_symlinks, mount_check::Mounts};
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -39,7 +35,7 @@ pub(super) const STAGED: &str = "volume";
 const DEPTH_MAX: usize = 256;
 
 impl Scratch {
-    /// Returns the directory that `stage` has filled. After `install` it has the volume's old files.
+    /// Returns the directory that `stage` has filled.
     pub(crate) fn staged_data(&self) -> PathBuf {
         self.path(STAGED).join(DATA)
     }
@@ -109,7 +105,7 @@ impl Volumes {
 
     /// Takes the identity from the files for the volume `name`, if they are a copy of another volume.
     /// The two go separate ways, so neither may pass for the other.
-    fn separate_copy(&self, name: &str, staged: &Path) -> Result<()> {
+    pub(crate) fn separate_copy(&self, name: &str, staged: &Path) -> Result<()> {
         let Some(imported) = identity::read(staged) else {
             return Ok(());
         };
@@ -124,53 +120,6 @@ impl Volumes {
             identity::remove(staged).map_err(|error| disk::io_error("write", staged, &error))?;
         }
         Ok(())
-    }
-
-    /// Gives a volume the staged files, and leaves its old ones in `scratch`. Returns true if the
-    /// volume is new. The caller keeps containers away from it.
-    pub(crate) fn install(&self, name: &str, scratch: &Scratch, force: bool) -> Result<bool> {
-        let _changing = lock(&self.changing);
-        self.check_replaceable(name, force)?;
-        self.separate_copy(name, &scratch.staged_data())?;
-        let staged = scratch.path(STAGED);
-        let dir = self.root.join(name);
-        let is_new = self.get(name).is_err();
-        let has_dir = dir.exists();
-        let mut volume = Volume {
-            name: name.to_owned(),
-            created: crate::time::now(),
-            ..Volume::default()
-        };
-        if !has_dir {
-            volume = self.get(name).unwrap_or(volume);
-            mirror::write(&staged.join(RECORD), &volume)?;
-        } else if is_new {
-            // A volume that has lost its files may still have its labels.
-            volume = read_record(name, &dir.join(RECORD)).unwrap_or(volume);
-            volume.options.clear();
-            mirror::write(&dir.join(RECORD), &volume)?;
-        }
-        let (from, to, parent) = if has_dir {
-            (staged.join(DATA), dir.join(DATA), &dir)
-        } else {
-            (staged, dir.clone(), &self.root)
-        };
-        super::options::check_no_mount_below(&to)?;
-        let flags = if to.exists() {
-            RenameFlags::EXCHANGE
-        } else {
-            RenameFlags::empty()
-        };
-        rustix::fs::renameat_with(CWD, &from, CWD, &to, flags)
-            .map_err(|e| disk::io_error("replace", &to, &e.into()))?;
-        if is_new {
-            self.state().volumes.insert(name.to_owned(), volume);
-        }
-        damage::forget(&dir.join(DATA));
-        self.identities.note_placed(name, &dir.join(DATA));
-        self.announce_change();
-        disk::sync_dir(parent).map_err(|e| disk::io_error("sync", parent, &e))?;
-        Ok(is_new)
     }
 }
 

@@ -1,0 +1,131 @@
+//! Checks a request to return data to restore points, and ends the holds of restores.
+
+use super::*;
+use crate::volumes::hold::Hold;
+use skep_model::backup::SavedVolume;
+use skep_model::data_restore::{DataRestore, RestorePart, RestoreStage};
+use skep_model::error::ApiError;
+use skep_model::replication::{LocalPoint, PointLabel, PointSource, RestoreRequest, session_name};
+
+/// Returns the restore that a request asks for.
+pub(crate) fn restore_of_points(
+    input: PlanInput<'_>,
+    random: &mut Random,
+    request: &RestoreRequest,
+) -> Result<DataRestore, ApiError> {
+    let id = random.next_u64();
+    let mut fetched: BTreeMap<NodeId, RestorePart> = BTreeMap::new();
+    let mut local = BTreeMap::new();
+    for (title, source) in &request.sources {
+        let refused = |obstacle| ApiError::conflict(format!("cannot restore {title}: {obstacle}"));
+        if !input.is_up(&source.holder) {
+            let host = input.node_name(&source.holder);
+            return Err(refused(format!(
+                "{host} has the point, and is not reachable"
+            )));
+        }
+        if let Some(point) = local_point(input.state, title, source) {
+            for (node, volumes) in point.places {
+                let hostname = input.node_name(&node);
+                let session = session_name(point.id);
+                local.insert(
+                    node.clone(),
+                    RestorePart {
+                        node,
+                        hostname,
+                        session,
+                        volumes,
+                        ..RestorePart::default()
+                    },
+                );
+            }
+            continue;
+        }
+        let record = input.state.replicated_volume(title);
+        let record = record.ok_or_else(|| requests::unknown_volume(title))?;
+        if let Some(order) =
+            orders::open(input.state).find(|order| order.volumes.contains_key(title))
+        {
+            return Err(ApiError::busy(format!("skep is {}", order.describe())));
+        }
+        if record.moving.is_some() {
+            return Err(refused("it is moving: try again after that".to_owned()));
+        }
+        if let Some(reason) = tasks::unavailable(input, title, &record) {
+            return Err(refused(reason));
+        }
+        let part = fetched
+            .entry(record.primary.clone())
+            .or_insert_with(|| RestorePart {
+                node: record.primary.clone(),
+                hostname: record.primary_name.clone(),
+                session: session_name(id),
+                ..RestorePart::default()
+            });
+        part.volumes.push(SavedVolume {
+            name: title.clone(),
+            ..SavedVolume::default()
+        });
+        part.points.insert(title.clone(), source.clone());
+    }
+    let cause = match &request.rollback {
+        Some(step) => format!(
+            "before the rollback of {} to revision {}",
+            step.stack, step.to
+        ),
+        None => "before a restore".to_owned(),
+    };
+    let present = PointLabel {
+        release: request.rollback.clone(),
+        ..PointLabel::new(input.wall, id, cause)
+    };
+    Ok(DataRestore {
+        id,
+        stage: RestoreStage::Staging,
+        point: (!fetched.is_empty()).then_some(present),
+        parts: fetched.into_values().chain(local.into_values()).collect(),
+        rollback: request.rollback.clone(),
+        keeps_files: request.keeps_files,
+        ..DataRestore::default()
+    })
+}
+
+/// Returns the local point that `source` names. Its data belongs together, so all of it returns.
+fn local_point(state: &State, title: &str, source: &PointSource) -> Option<LocalPoint> {
+    let mut points = state.records::<LocalPoint>().map(|(_, point)| point);
+    points.find(|point| {
+        let mut places = point.places.values().flatten();
+        point.label.name == source.point
+            && point.missed.is_none()
+            && places.any(|saved| saved.title() == title)
+    })
+}
+
+/// Returns true while a restore is replacing the volume's files, or is about to.
+pub(super) fn is_replacing(state: &State, volume: &str) -> bool {
+    let restore = state.record::<DataRestore>("").filter(DataRestore::is_open);
+    let parts = restore.iter().flat_map(|restore| &restore.parts);
+    parts
+        .flat_map(|part| &part.volumes)
+        .any(|saved| saved.name == volume)
+}
+
+/// Returns the changes that let the tasks of ended restores start.
+pub(super) fn end_holds(state: &State) -> Vec<Change> {
+    let mut changes = Vec::new();
+    for (key, hold) in state.records::<Hold>().filter(|(_, hold)| hold.has_ended) {
+        changes.extend(state.remove_record::<Hold>(key));
+        for saved in hold.volumes.iter().filter(|_| hold.has_exchanged) {
+            let Some(mut log) = state.record::<ReleaseLog>(&saved.name) else {
+                continue;
+            };
+            // The owner has chosen the data, so no later rollback reaches back beyond this.
+            for attempt in &mut log.attempts {
+                attempt.keeps_failed_data = false;
+                attempt.keeps_data = false;
+            }
+            changes.extend(state.put_record(&saved.name, &log).ok().flatten());
+        }
+    }
+    changes
+}
