@@ -13,7 +13,7 @@ use crate::state::kept_access::KeptAccess;
 use crate::state::records::Record as _;
 use crate::state::{Change, State};
 use crate::volumes;
-use crate::volumes::known::{self, KnownData};
+use crate::volumes::known;
 use crate::wire::{ClusterInfo, Contact, DirectoryEntry, ManagerEntry};
 use skep_model::data_terms::DataTerms;
 use skep_model::dirty_nodes::DirtyNodes;
@@ -307,12 +307,12 @@ impl AffectedNodes {
         self.cluster_info |= record
             .is_some_and(|record| record.kind.is_sent_to_nodes || record.kind == KeptAccess::KIND);
         // The assignments of these nodes have the data's identity.
-        if let Some((title, known)) = State::changed_record::<KnownData>(change) {
+        if let Some((title, known)) = State::changed_record::<volumes::Dataset>(change) {
             match state.replicated_volume(title) {
                 Some(volume) => drop(self.nodes.insert(volume.primary)),
                 None => self.nodes.extend(
                     known
-                        .copies
+                        .identities
                         .into_keys()
                         .filter(|node| state.node(node).is_some()),
                 ),

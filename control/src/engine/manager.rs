@@ -357,7 +357,10 @@ impl Engine {
 
     pub(super) fn plan(&mut self, at: Moment, effects: &mut Effects) {
         // These changes go alone, so that no task is placed by the rules that they end.
-        let changes = self.plan_worker_access();
+        let mut changes = self.plan_worker_access();
+        if changes.is_empty() {
+            changes = self.plan_conversion();
+        }
         if !changes.is_empty() {
             if let Some(manager) = &mut self.manager {
                 manager.is_plan_stale = false;

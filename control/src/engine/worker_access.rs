@@ -41,6 +41,19 @@ impl Engine {
         awaited.all(|node| self.is_past_trial(&node.id))
     }
 
+    /// Returns the changes that convert what 0.5.0 has recorded of data, once no manager can read it any more.
+    pub(super) fn plan_conversion(&self) -> Vec<Change> {
+        if !self
+            .state
+            .nodes_managing()
+            .all(|node| self.is_past_trial(&node.id))
+        {
+            return Vec::new();
+        }
+        // Without room in the quota, the older records go on counting.
+        crate::state::datasets::conversion::finish(&self.state).unwrap_or_default()
+    }
+
     /// Returns true if the node runs a later version than 0.5.0, and will not fall back.
     fn is_past_trial(&self, node: &NodeId) -> bool {
         if self.node.as_ref() == Some(node) {

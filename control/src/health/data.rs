@@ -1,7 +1,7 @@
 //! Finds the disks with data that have failed, and the data that is not what the record knows.
 
 use super::*;
-use crate::volumes::known::{KnownData, Writers};
+use crate::volumes::known::Writers;
 use skep_model::data_report::DiskFault;
 use skep_model::data_terms::mismatch_remedy;
 
@@ -48,16 +48,16 @@ fn replaced(view: View<'_>) -> Vec<Finding> {
     let state = view.state();
     let mut writers = None;
     let mut all = Vec::new();
-    for (title, record) in state.records::<KnownData>() {
-        for (holder, copy) in record.copies {
-            let Some(mismatch) = copy.mismatch else {
+    for (title, record) in state.datasets() {
+        for (holder, copy) in &record.identities {
+            let Some(mismatch) = &copy.mismatch else {
                 continue;
             };
             let services = writers.get_or_insert_with(|| Writers::new(state)).of(title);
             let Some(Service { spec, .. }) = services.first().copied() else {
                 continue;
             };
-            let host = state.node(&holder).map(Node::display_name);
+            let host = state.node(holder).map(Node::display_name);
             let place = host.map(|host| format!(" on {host}")).unwrap_or_default();
             let name = &spec.name;
             let summary = format!("{title}{place} {}", mismatch.describe(name));

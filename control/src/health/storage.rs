@@ -1,14 +1,14 @@
 //! Finds the images and volumes that one more lost card would cost.
 
 use super::*;
-use crate::volumes::data::{ServiceData, removal_command};
+use crate::volumes::Standing;
+use crate::volumes::data::removal_command;
 use crate::volumes::points;
 use skep_model::LEAVE_DATA_LABEL;
 use skep_model::backup::LastBackup;
 use skep_model::data_terms::{accept_command, restore_command};
-use skep_model::replication::{
-    CopyState, CopyStatus, FailoverLog, ReleaseLog, VolumeStatus, diverged_from,
-};
+use skep_model::replication::{CopyState, CopyStatus, FailoverLog, ReleaseLog, VolumeStatus};
+use std::collections::BTreeSet;
 
 /// Time for a copy that is on its way to arrive, in ms.
 const TRANSFER_MS: u64 = 600_000;
@@ -156,8 +156,12 @@ fn left_behind(view: View<'_>) -> Vec<Finding> {
 fn rolled_back_to_older(view: View<'_>) -> Vec<Finding> {
     let state = view.state();
     let mut all = Vec::new();
-    for (name, record) in state.records::<ServiceData>() {
-        for volume in &record.newer_volumes {
+    for (volume, dataset) in state.datasets() {
+        let newer = dataset
+            .mounts
+            .iter()
+            .filter(|mount| mount.standing == Standing::LeftNewer);
+        for name in newer.map(|mount| &mount.service).collect::<BTreeSet<_>>() {
             let Some(removal) = removal_command(state, name, volume) else {
                 continue;
             };

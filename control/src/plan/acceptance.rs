@@ -4,9 +4,9 @@
 //! It changes no file.
 
 use super::*;
-use crate::volumes::VolumeRecord;
-use crate::volumes::data::ServiceData;
-use crate::volumes::known::{KnownData, titles};
+use crate::state::DatasetDrafts;
+use crate::volumes::Dataset;
+use crate::volumes::known::titles;
 use skep_model::data_terms::KnownCopy;
 use skep_model::error::ApiError;
 use skep_model::stack::StackHistory;
@@ -29,12 +29,22 @@ pub(crate) fn accept_data(input: PlanInput<'_>, service: &Service) -> Result<Acc
     all.extend(paths.into_iter().map(|(path, _)| path.to_owned()));
 
     let mut acceptance = Acceptance::default();
+    let mut datasets = DatasetDrafts::new(state);
     for title in &all {
-        acceptance.other_data(input, title)?;
-        acceptance.lost_volume(state, service, title)?;
+        acceptance.other_data(input, title, datasets.edit(title));
+        acceptance.lost_volume(state, service, title, datasets.edit(title));
         acceptance.lost_path(input, title)?;
     }
-    acceptance.lost_nodes(state, service)?;
+    // Backups no longer wait for the directories on removed nodes.
+    for (title, _) in state.data_mounts(&service.spec.name) {
+        let mounts = datasets.edit(title).mounts.iter_mut();
+        for mount in mounts.filter(|mount| mount.service == service.spec.name) {
+            mount.nodes.retain(|node| state.node(node).is_some());
+        }
+    }
+    for change in datasets.take_changes() {
+        acceptance.changes.push(change?);
+    }
     acceptance.changed_data(state, service)?;
 
     // A task whose start was refused may have no attempt left, or a long pause before the next.
@@ -62,12 +72,9 @@ pub(crate) fn accept_data(input: PlanInput<'_>, service: &Service) -> Result<Acc
 
 impl Acceptance {
     /// Forgets the identity that a node's copy no longer has. The record then takes the one that is there.
-    fn other_data(&mut self, input: PlanInput<'_>, title: &str) -> Result<(), ApiError> {
-        let Some(mut record) = input.state.record::<KnownData>(title) else {
-            return Ok(());
-        };
+    fn other_data(&mut self, input: PlanInput<'_>, title: &str, record: &mut Dataset) {
         let lacking = known_data::lacking_holders(input, title);
-        for (holder, copy) in &mut record.copies {
+        for (holder, copy) in &mut record.identities {
             let is_gone = lacking.iter().any(|node| node.id == *holder);
             if is_gone {
                 self.sentences.push(format!("Volume {title} starts empty."));
@@ -82,20 +89,10 @@ impl Acceptance {
                 ..KnownCopy::default()
             };
         }
-        self.changes.extend(input.state.put_record(title, &record)?);
-        Ok(())
     }
 
     /// Forgets the copies on removed nodes, and that the service has started without one.
-    fn lost_volume(
-        &mut self,
-        state: &State,
-        service: &Service,
-        name: &str,
-    ) -> Result<(), ApiError> {
-        let Some(mut record) = state.record::<VolumeRecord>(name) else {
-            return Ok(());
-        };
+    fn lost_volume(&mut self, state: &State, service: &Service, name: &str, record: &mut Dataset) {
         let removed = record
             .copies
             .extract_if(.., |copy| state.node(&copy.node).is_none());
@@ -114,13 +111,6 @@ impl Acceptance {
                 separation.from_hostname
             ));
         }
-        if record.copies.is_empty() {
-            self.changes
-                .extend(state.remove_record::<VolumeRecord>(name));
-        } else {
-            self.changes.extend(state.put_record(name, &record)?);
-        }
-        Ok(())
     }
 
     /// Has a directory made again that its node has lost, and forgets one that was on a removed node.
@@ -144,16 +134,6 @@ impl Acceptance {
             self.sentences
                 .push(format!("{path} does without the files that it has had."));
             self.changes.extend(state.put_record(path, &record)?);
-        }
-        Ok(())
-    }
-
-    /// Ends the wait of backups for the directories on removed nodes.
-    fn lost_nodes(&mut self, state: &State, service: &Service) -> Result<(), ApiError> {
-        let name = &service.spec.name;
-        if let Some(mut record) = state.record::<ServiceData>(name) {
-            record.nodes.retain(|node| state.node(node).is_some());
-            self.changes.extend(state.put_record(name, &record)?);
         }
         Ok(())
     }

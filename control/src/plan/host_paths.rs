@@ -7,6 +7,7 @@
 //! for a service that would write to it.
 
 use super::*;
+use crate::volumes::Standing;
 use crate::volumes::data::ServiceData;
 use PathRole::{Creating, Holding, Released};
 use skep_model::data_terms::{accept_command, restore_command};
@@ -101,11 +102,9 @@ fn hold_for_stopped(pass: &mut PlanPass<'_>) {
 
 /// Returns true if a service has left data at `path` on a node that has been removed.
 fn has_lost_data(state: &State, path: &str, node: &NodeId) -> bool {
-    let mut all = state.records::<ServiceData>();
-    all.any(|(name, record)| {
-        let mut lost = record.lost(state, name).into_iter();
-        lost.any(|lost| lost.source == path && lost.node == *node)
-    })
+    let mut mounts = state.dataset(path).mounts.iter();
+    state.node(node).is_none()
+        && mounts.any(|mount| mount.standing == Standing::Current && mount.nodes.contains(node))
 }
 
 /// Covers the tasks that got their node before their service had the label.
@@ -283,7 +282,7 @@ fn check_former_path(
     path: &str,
 ) -> Result<(), String> {
     let state = pass.input.state;
-    let record: ServiceData = state.record(&service.spec.name).unwrap_or_default();
+    let record = ServiceData::of(state, &service.spec.name).unwrap_or_default();
     let Some(revision) = state.revision(&service.id, revision) else {
         return Ok(());
     };

@@ -1,16 +1,16 @@
-//! Keeps the record of each volume's and each bound path's data up to date with the nodes' reports,
+//! Keeps the identities of datasets up to date with the nodes' reports,
 //! and finds the data that is gone.
 
 use super::*;
-use crate::volumes::known::{self, KnownData, Writers};
-use crate::volumes::{User, VolumeCopy, VolumeRecord};
+use crate::volumes::known::{self, Writers};
+use crate::volumes::{Dataset, User, VolumeCopy};
 use skep_model::backup::BackedUpData;
 use skep_model::data_report::{DataReport, data_title};
 use skep_model::data_terms::{accept_command, restore_command};
 use skep_model::identity::{Comparison, compare};
 use skep_units::shell_word;
 
-/// The most records of data that no service mounts. Those that have not changed for longest go first.
+/// The most datasets with identities that no service mounts. Those that have not changed for longest go first.
 const UNUSED_MAX: usize = 512;
 
 fn report<'a>(input: PlanInput<'a>, node: &NodeId) -> Option<&'a DataReport> {
@@ -48,62 +48,61 @@ pub(super) fn has_returned(
 pub(super) fn review(pass: &mut PlanPass<'_>) {
     let input = pass.input;
     let state = input.state;
-    let mut records: BTreeMap<&str, KnownData> = state.records().collect();
-    let reports = state.nodes();
-    let reports = reports.filter_map(|node| Some((&node.id, report(input, &node.id)?)));
-    let reports: Vec<_> = reports.collect();
-    if records.is_empty() && reports.iter().all(|(_, report)| report.seen.is_empty()) {
-        return;
-    }
-    let stored = records.clone();
     let writers = Writers::new(state);
-    for (node, report) in reports {
-        for (title, seen) in &report.seen {
-            let holder = match state.replicated_volume(title) {
-                Some(volume) if volume.primary == *node => NodeId::default(),
-                Some(_) => continue,
-                None => node.clone(),
-            };
-            let services = writers.of(title);
-            let record = records.entry(title).or_default();
-            if !services.is_empty() || record.copies.contains_key(&holder) {
-                let copy = record.copies.entry(holder).or_default();
+    let known = state
+        .datasets()
+        .filter(|(_, dataset)| !dataset.identities.is_empty());
+    let mut titles: BTreeSet<&str> = known.map(|(title, _)| title).collect();
+    let mut unused: Vec<&str> = titles
+        .iter()
+        .copied()
+        .filter(|title| writers.of(title).is_empty())
+        .collect();
+    for node in state.nodes() {
+        for (title, seen) in report(input, &node.id)
+            .iter()
+            .flat_map(|report| &report.seen)
+        {
+            let is_replica = state
+                .replicated_volume(title)
+                .is_some_and(|volume| volume.primary != node.id);
+            let holder = known::holder(state, title, &node.id);
+            let is_known = state.dataset(title).identities.contains_key(&holder);
+            if !is_replica && (is_known || !writers.of(title).is_empty()) {
+                let copy = pass
+                    .datasets
+                    .edit(title)
+                    .identities
+                    .entry(holder)
+                    .or_default();
                 copy.follow(seen, state.version());
+                titles.insert(title);
             }
         }
     }
-    let titles = stored.keys().copied();
-    let mut unused: Vec<&str> = titles
-        .filter(|title| writers.of(title).is_empty())
-        .collect();
-    unused.sort_by_key(|title| std::cmp::Reverse(state.record_version::<KnownData>(title)));
-    for title in unused.into_iter().skip(UNUSED_MAX) {
-        records.insert(title, KnownData::default());
-    }
-    for (title, mut record) in records {
+    for title in titles {
         let is_replicated = state.replicated_volume(title).is_some();
-        record.copies.retain(|holder, _| {
+        pass.datasets.edit(title).identities.retain(|holder, _| {
             if is_replicated {
                 return *holder == NodeId::default();
             }
             state.node(holder).is_some() && !was_removed(input, holder, title)
         });
-        if record.copies.is_empty() {
-            let removal = state.remove_record::<KnownData>(title);
-            pass.plan.changes.extend(removal);
-        } else if stored.get(title) != Some(&record) {
-            match state.put_record(title, &record) {
-                Ok(change) => pass.plan.changes.extend(change),
-                Err(error) => log::warn!("cannot record the data of {title}: {}", error.message),
-            }
-        }
+    }
+    unused.sort_by_key(|title| std::cmp::Reverse(state.record_version::<Dataset>(title)));
+    for title in unused.into_iter().skip(UNUSED_MAX) {
+        pass.datasets.edit(title).identities.clear();
     }
 }
 
 /// Returns the nodes on which services have had data with this title, and nobody has removed it.
 pub(super) fn holders<'a>(input: PlanInput<'a>, title: &str) -> Vec<&'a Node> {
-    let record: KnownData = input.state.record(title).unwrap_or_default();
-    let nodes = record.copies.keys().filter_map(|id| input.state.node(id));
+    let nodes = input
+        .state
+        .dataset(title)
+        .identities
+        .keys()
+        .filter_map(|id| input.state.node(id));
     let is_known = |node: &&Node| {
         // Each boot empties such a path, so only what the running agent has seen there counts.
         let is_seen = report(input, &node.id).is_some_and(|report| report.seen.contains_key(title));
@@ -137,12 +136,16 @@ pub(super) fn gone_volume(input: PlanInput<'_>, service: &Service) -> Option<Str
     let state = input.state;
     let name = &service.spec.name;
     let named = volumes::local_mounts(&service.spec.task_template).filter_map(data_title);
-    let kept = state.record_ids::<KnownData>(format!("{name}."));
-    let kept = kept.filter(|volume| is_kept_volume_of(name, volume));
+    let kept = state.kept_datasets(name).map(|(volume, _)| volume);
     named.chain(kept).find_map(|volume| {
         let holder = *lacking_holders(input, volume).first()?;
-        let record: KnownData = state.record(volume)?;
-        if record.copies.get(&holder.id)?.may_start_empty || !volumes::is_sticky(state, service) {
+        if state
+            .dataset(volume)
+            .identities
+            .get(&holder.id)?
+            .may_start_empty
+            || !volumes::is_sticky(state, service)
+        {
             return None;
         }
         let host = shell_word(holder.display_name());
@@ -168,7 +171,7 @@ pub(super) fn home_after_removal(
     let mut home = None;
     for volume in volumes::of_task(state, task) {
         let name = &volume.name;
-        let record: VolumeRecord = state.record(name).unwrap_or_default();
+        let record = state.dataset(name);
         // A service that has never run shares the copy that other services have used.
         let shares =
             volume.is_per_slot || volumes::is_single(service) || is_compose(&service.spec.labels);
@@ -214,12 +217,7 @@ pub(super) fn check_externals(
     let storage = input.reaches.storage(&node.id);
     let mounts = &service.spec.task_template.container_spec.mounts;
     let is_lacking = |name: &&str| {
-        let recorded = || {
-            input
-                .state
-                .record::<VolumeRecord>(name)
-                .is_some_and(|record| record.copy_on(&node.id).is_some())
-        };
+        let recorded = || input.state.dataset(name).copy_on(&node.id).is_some();
         let listed = storage.and_then(|storage| storage.volumes.as_ref());
         let is_there = listed.map_or_else(recorded, |volumes| volumes.contains_key(*name));
         !is_there

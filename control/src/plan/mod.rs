@@ -104,8 +104,7 @@ struct PlanPass<'a> {
     unscheduled: Vec<&'a Assignment>,
     /// Live assignments on nodes that are down, which are being replaced.
     lost: BTreeSet<&'a AssignmentId>,
-    /// The drafts of the volume records that this pass has read.
-    volumes: BTreeMap<String, volumes::VolumeRecord>,
+    datasets: crate::state::DatasetDrafts<'a>,
     /// The replicated volumes that this pass creates.
     replicated: BTreeSet<String>,
     /// The drafts of all records of host paths.
@@ -335,7 +334,7 @@ impl<'a> PlanPass<'a> {
             vip_errors: BTreeMap::new(),
             released: BTreeMap::new(),
             lost: BTreeSet::new(),
-            volumes: BTreeMap::new(),
+            datasets: crate::state::DatasetDrafts::new(input.state),
             replicated: BTreeSet::new(),
             paths: BTreeMap::new(),
             sharers: None,

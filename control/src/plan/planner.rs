@@ -62,22 +62,11 @@ impl Planner {
         self.are_volumes_stale |= matches!(change, Change::RemoveService(_));
 
         let record = state.record_change(change);
-        // A removed service's record lasts only as long as one of the places that it names, and
-        // until its successor has a record.
+        // A removed service's mounts last only as long as their data, and until its successor has them.
         self.are_volumes_stale |= record.as_ref().is_some_and(|record| {
-            let places = [
-                &records::VOLUME,
-                &records::HOST_PATH,
-                &records::REPLICATED_VOLUME,
-            ];
-            let is_place = places.iter().any(|kind| kind.name == record.kind.name);
-            is_place && matches!(change, Change::RemoveFile(_))
-                || [
-                    records::SERVICE_DATA.name,
-                    records::HOST_PATH.name,
-                    records::KNOWN_DATA.name,
-                ]
-                .contains(&record.kind.name)
+            [&records::DATASET, &records::HOST_PATH].contains(&record.kind)
+                || *record.kind == records::REPLICATED_VOLUME
+                    && matches!(change, Change::RemoveFile(_))
         });
         if record.is_some_and(|record| record.kind.affects_plans) || has_mismatch(change) {
             self.settled.clear();
@@ -159,6 +148,7 @@ impl Planner {
             super::volume_records::review_copies(&mut pass);
             super::service_data::review(&mut pass);
             super::known_data::review(&mut pass);
+            super::volume_records::review_set_aside(&mut pass);
         }
         pass.run(&mut self.stale_nodes);
         self.settle(pass)
@@ -261,8 +251,13 @@ impl Planner {
 
 /// Returns true if a change records that a node has the wrong data, whose tasks must then stop.
 fn has_mismatch(change: &Change) -> bool {
-    let record = State::changed_record::<volumes::known::KnownData>(change);
-    record.is_some_and(|(_, record)| record.copies.values().any(|copy| copy.mismatch.is_some()))
+    let record = State::changed_record::<volumes::Dataset>(change);
+    record.is_some_and(|(_, record)| {
+        record
+            .identities
+            .values()
+            .any(|copy| copy.mismatch.is_some())
+    })
 }
 
 /// Returns the service that a change belongs to.

@@ -1,7 +1,18 @@
-//! Keeps the record of where each service's data is up to date with the tasks that have started.
+//! Keeps the mounts of datasets up to date with the tasks that have started.
 
 use super::*;
-use crate::volumes::data::ServiceData;
+use crate::volumes::data::{ServiceData, all_kept_volumes, holder};
+use crate::volumes::{DataMount, Standing};
+use skep_model::replication::{keeps_volumes, stands_for};
+
+/// A service's mounts, each with its dataset's title.
+type Mounts = Vec<(String, DataMount)>;
+
+fn recorded(state: &State, service: &str) -> Mounts {
+    let all = state.data_mounts(service).into_iter();
+    all.map(|(title, mount)| (title.to_owned(), mount.clone()))
+        .collect()
+}
 
 /// Records the mounts with which the latest task of each service has started.
 pub(super) fn note_starts(pass: &mut PlanPass<'_>) {
@@ -13,48 +24,112 @@ pub(super) fn note_starts(pass: &mut PlanPass<'_>) {
         if spec.mode.is_global() || is_one_off(&spec.labels) {
             continue;
         }
-        let known: Option<ServiceData> = state.record(&spec.name);
-        let keeps_volumes = skep_model::replication::keeps_volumes(&spec.labels);
-        if known.is_none() && !keeps_volumes && !volumes::data::has_data(state, service) {
+        let known = ServiceData::of(state, &spec.name);
+        if known.is_none()
+            && !keeps_volumes(&spec.labels)
+            && !volumes::data::has_data(state, service)
+        {
             continue;
         }
+        let mut mounts = recorded(state, &spec.name);
         let started = latest_starts(input, service, known.as_ref());
-        let Some(latest) = started.iter().max_by_key(|task| task.born) else {
-            // The owner stops a service to remove and refill one of its volumes.
-            if let Some(mut record) = known {
-                record.forget_volumes(state);
-                pass.plan
-                    .changes
-                    .extend(state.put_record(&spec.name, &record).ok().flatten());
+        let latest = started.iter().max_by_key(|task| task.born);
+        if let Some(revision) = latest.and_then(|task| state.revision(&service.id, task.revision)) {
+            let nodes = started.iter().filter_map(|task| task.node.clone());
+            let data = ServiceData::new(&spec.labels, &revision.task, nodes.collect());
+            let mut kept: BTreeSet<String> = BTreeSet::new();
+            for task in &started {
+                let used = volumes::kept_volumes(state, service, task.slot).map(str::to_owned);
+                let reported = volume_records::reported_kept_volumes(input, service, task);
+                kept.extend(used.chain(reported.into_iter().map(|volume| volume.name)));
             }
-            continue;
-        };
-        let Some(revision) = state.revision(&service.id, latest.revision) else {
-            continue;
-        };
-        let nodes = started.iter().filter_map(|task| task.node.clone());
-        let mut record = ServiceData::new(&spec.labels, &revision.task, nodes.collect());
-        record.succeed(&known.unwrap_or_default(), &spec.labels);
-        record.forget_volumes(state);
-        let has_data = !record.mounts.is_empty()
-            || volumes::kept_volumes(state, service, latest.slot)
-                .next()
-                .is_some()
-            || !volume_records::reported_kept_volumes(input, service, latest).is_empty();
-        if !has_data {
-            let removal = state.remove_record::<ServiceData>(&spec.name);
-            pass.plan.changes.extend(removal);
-            continue;
+            // A slot that the service has lost keeps its volumes.
+            kept.extend(
+                all_kept_volumes(state, &spec.name)
+                    .into_iter()
+                    .map(str::to_owned),
+            );
+            mounts = succeed(
+                state,
+                &spec.labels,
+                mounts,
+                data.to_mounts(&spec.name, &kept),
+            );
         }
-        match state.put_record(&spec.name, &record) {
-            Ok(change) => pass.plan.changes.extend(change),
-            Err(error) => log::warn!(
-                "cannot record where the data of service {} is: {}",
-                spec.name,
-                error.message
-            ),
+        // The owner removes a volume to refill it, and one that is then made again has other data.
+        mounts.retain(|(title, mount)| {
+            let is_left = matches!(mount.standing, Standing::Left | Standing::LeftNewer);
+            !is_left || holder(state, title).is_some() || state.replicated_volume(title).is_some()
+        });
+        if latest.is_some() || known.is_some() {
+            pass.datasets.set_mounts(&spec.name, &mounts);
         }
     }
+}
+
+/// Returns the `current` mounts of a service, and those of its `earlier` ones whose data it has left for theirs.
+fn succeed(state: &State, labels: &Labels, earlier: Mounts, mut current: Mounts) -> Mounts {
+    let was_current = || {
+        earlier
+            .iter()
+            .filter(|(_, mount)| mount.standing == Standing::Current)
+    };
+    let since = was_current()
+        .map(|(_, mount)| mount.since)
+        .max()
+        .unwrap_or(0);
+    current
+        .iter_mut()
+        .for_each(|(_, mount)| mount.since = since);
+    if current.len() != was_current().count() || !was_current().all(|mount| current.contains(mount))
+    {
+        current
+            .iter_mut()
+            .for_each(|(_, mount)| mount.since = state.version());
+    }
+    if current.is_empty() {
+        return current;
+    }
+    let left = earlier
+        .iter()
+        .filter(|(title, _)| current.iter().all(|(own, _)| own != title));
+    let left = left.filter_map(|(title, before)| {
+        let mut named = current
+            .iter()
+            .filter(|(_, after)| !after.mount.source.is_empty());
+        let standing = if before.standing != Standing::Current {
+            before.standing
+        } else if named
+            .clone()
+            .any(|(_, after)| stands_for(&after.mount, &before.mount))
+        {
+            Standing::Copied
+        } else if before.mount.kind == "volume" && !before.mount.source.is_empty() {
+            let (successor, after) =
+                named.find(|(_, after)| after.mount.target == before.mount.target)?;
+            let is_older = earlier.iter().any(|(title, mount)| {
+                title == successor && matches!(mount.standing, Standing::Left | Standing::LeftNewer)
+            });
+            // With that label, the owner has chosen to do without the later writes.
+            if is_older && !leaves_data(labels, &after.mount.target) {
+                Standing::LeftNewer
+            } else {
+                Standing::Left
+            }
+        } else {
+            return None;
+        };
+        Some((
+            title.clone(),
+            DataMount {
+                standing,
+                ..before.clone()
+            },
+        ))
+    });
+    let left: Mounts = left.collect();
+    current.extend(left);
+    current
 }
 
 /// Returns the latest task of each slot that has started.
@@ -89,57 +164,67 @@ fn latest_starts<'a>(
     started
 }
 
-/// Gives a record to each stopped service that has none although a node has its paths, as after a
+/// Records the mounts of each stopped service that has none although a node has its paths, as after a
 /// restore. The next backup would otherwise lack them.
 fn note_restored(pass: &mut PlanPass<'_>) {
     let state = pass.input.state;
     for Service { spec, .. } in state.services() {
-        if !spec.is_stopped() || state.record_version::<ServiceData>(&spec.name) > 0 {
+        if !spec.is_stopped() || ServiceData::of(state, &spec.name).is_some() {
             continue;
         }
         let mounts = spec.task_template.container_spec.mounts.iter();
         let paths = mounts.filter_map(|mount| state.record::<HostPath>(data_path(mount)?));
         let nodes: BTreeSet<NodeId> = paths.flat_map(|path| path.nodes.into_keys()).collect();
         if !nodes.is_empty() {
-            let record = ServiceData::new(&spec.labels, &spec.task_template, nodes);
-            let change = state.put_record(&spec.name, &record);
-            pass.plan.changes.extend(change.ok().flatten());
+            let data = ServiceData {
+                since: state.version(),
+                ..ServiceData::new(&spec.labels, &spec.task_template, nodes)
+            };
+            pass.datasets
+                .set_mounts(&spec.name, &data.to_mounts(&spec.name, &BTreeSet::new()));
         }
     }
 }
 
-/// Forgets the removed services whose data is gone, or is now that of a service with another name.
+/// Forgets the mounts of removed services whose data is gone, or is now that of a service with another name.
 pub(super) fn review(pass: &mut PlanPass<'_>) {
     let state = pass.input.state;
     note_restored(pass);
-    for name in state.record_ids::<ServiceData>(String::new()) {
-        if state.service_named(name).is_some() {
-            continue;
-        }
+    for name in state
+        .services_with_data()
+        .filter(|name| state.service_named(name).is_none())
+    {
         // If the service returns, the owner must learn that its data has not.
-        let stored: ServiceData = state.record(name).unwrap_or_default();
-        if !stored.lost(state, name).is_empty() {
+        if ServiceData::of(state, name).is_some_and(|data| !data.lost(state, name).is_empty()) {
             continue;
         }
-        let Some(mut record) = ServiceData::of_removed(state, name) else {
-            let removal = state.remove_record::<ServiceData>(name);
-            pass.plan.changes.extend(removal);
+        let Some(mut data) = ServiceData::of_removed(state, name) else {
+            pass.datasets.set_mounts(name, &[]);
             continue;
         };
-        let mounts_before = record.mounts.len();
-        for service in state.stack_services(&record.stack.clone()) {
-            // A service with an older record has only shared the data, and is no successor.
-            let version = |name: &str| state.record_version::<ServiceData>(name);
-            let successor = state.record::<ServiceData>(&service.spec.name);
-            if let Some(successor) =
-                successor.filter(|_| version(&service.spec.name) > version(name))
-            {
-                record.hand_over(&successor);
+        let count = data.mounts.len();
+        for service in state.stack_services(&data.stack.clone()) {
+            // A service that has had its mounts for longer has only shared the data, and is no successor.
+            let successor = ServiceData::of(state, &service.spec.name);
+            if let Some(successor) = successor.filter(|successor| successor.since > data.since) {
+                data.hand_over(&successor);
             }
         }
-        if record.mounts.len() < mounts_before {
-            let change = state.put_record(name, &record);
-            pass.plan.changes.extend(change.ok().flatten());
+        if data.mounts.len() < count {
+            let mut mounts = recorded(state, name);
+            mounts.retain(
+                |(
+                    _,
+                    DataMount {
+                        mount, standing, ..
+                    },
+                )| {
+                    *standing != Standing::Current
+                        || mount.source.is_empty()
+                        || data.has_mount(mount)
+                },
+            );
+            pass.datasets.set_mounts(name, &mounts);
         }
     }
 }

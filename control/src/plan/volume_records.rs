@@ -1,21 +1,11 @@
-//! Keeps the records of local volumes up to date with the tasks that have started, and with the
+//! Keeps the copies of datasets up to date with the tasks that have started, and with the
 //! volumes that nodes report.
 
 use super::*;
-use crate::volumes::data::ServiceData;
-use crate::volumes::{Separation, TaskVolume, User, VolumeRecord};
+use crate::volumes::{Dataset, Separation, Standing, TaskVolume, User};
 
 /// The highest slot that is recorded. Each new user rewrites its volume's record.
 const SLOT_MAX: u64 = 256;
-
-impl PlanPass<'_> {
-    /// Returns this pass's draft of a volume's record.
-    pub(super) fn volume(&mut self, name: &str) -> &mut VolumeRecord {
-        let state = self.input.state;
-        let entry = self.volumes.entry(name.to_owned());
-        entry.or_insert_with(|| state.record(name).unwrap_or_default())
-    }
-}
 
 /// Records the copies on which the latest task of each slot has started.
 pub(super) fn note_starts(pass: &mut PlanPass<'_>) {
@@ -43,7 +33,13 @@ pub(super) fn note_starts(pass: &mut PlanPass<'_>) {
             used.retain(|volume| !volume.is_kept);
             used.extend(reported_kept_volumes(input, service, task));
             for volume in used {
-                note_start(input, pass.volume(&volume.name), service, task, &volume);
+                note_start(
+                    input,
+                    pass.datasets.edit(&volume.name),
+                    service,
+                    task,
+                    &volume,
+                );
             }
         }
     }
@@ -80,7 +76,7 @@ pub(super) fn reported_kept_volumes(
 
 fn note_start(
     input: PlanInput<'_>,
-    record: &mut VolumeRecord,
+    record: &mut Dataset,
     service: &Service,
     task: &Assignment,
     volume: &TaskVolume,
@@ -160,21 +156,18 @@ fn has_live_task(state: &State, user: &User) -> bool {
 pub(super) fn review_copies(pass: &mut PlanPass<'_>) {
     let state = pass.input.state;
     let reaches = pass.input.reaches;
-    for (name, mut record) in state.records::<VolumeRecord>() {
+    for (name, before) in state.datasets().filter(|(_, dataset)| dataset.has_copies()) {
         // A service that has got another volume in this one's place does not miss it.
         let would_miss = |user: &User| {
-            let data = state.record::<ServiceData>(&user.service);
             state.service_named(&user.service).is_some()
-                && data.is_none_or(|data| !data.left_volumes.contains(name))
+                && before
+                    .standing_of(&user.service)
+                    .is_none_or(|standing| standing == Standing::Current)
         };
         // A stack that is down has not chosen to do without the data of a node that is removed.
         let may_return = |user: &User| {
-            let data = state.record::<ServiceData>(&user.service);
-            let is_own = |data: ServiceData| {
-                is_kept_volume_of(&user.service, name)
-                    || data.mounts.iter().any(|mount| mount.source == name)
-            };
-            state.service_named(&user.service).is_none() && data.is_some_and(is_own)
+            state.service_named(&user.service).is_none()
+                && before.standing_of(&user.service) == Some(Standing::Current)
         };
         // A task's start may be reported before its volume.
         let mounts = |task: &Assignment| {
@@ -190,8 +183,8 @@ pub(super) fn review_copies(pass: &mut PlanPass<'_>) {
             // A node reports a name with its own part expanded.
             is_lacking && !name.contains("{{") && !state.assignments_on(node).any(mounts)
         };
-        let before = record.clone();
-        note_losses(pass.input, name, &mut record);
+        let record = pass.datasets.edit(name);
+        note_losses(pass.input, name, record);
         let has_spare = |node: &Node| {
             let backing = reaches
                 .storage(&node.id)
@@ -214,14 +207,11 @@ pub(super) fn review_copies(pass: &mut PlanPass<'_>) {
                 && (has_copy(&it.from) || state.node(&it.from).is_none())
                 && !known_data::has_returned(pass.input, name, &it.from, &it.to)
         });
-        if before != record {
-            pass.volumes.insert(name.to_owned(), record);
-        }
     }
 }
 
 /// Records a separation for each user of a copy that its node has had to create again.
-fn note_losses(input: PlanInput<'_>, name: &str, record: &mut VolumeRecord) {
+fn note_losses(input: PlanInput<'_>, name: &str, record: &mut Dataset) {
     for copy in &mut record.copies {
         let storage = input.reaches.storage(&copy.node);
         let Some(created) = storage.and_then(|storage| storage.created(name)) else {
@@ -256,18 +246,42 @@ fn note_losses(input: PlanInput<'_>, name: &str, record: &mut VolumeRecord) {
     }
 }
 
+/// Records where the volumes with files that were set aside have come from, while that is still known.
+pub(super) fn review_set_aside(pass: &mut PlanPass<'_>) {
+    let state = pass.input.state;
+    let storages = || {
+        state
+            .nodes()
+            .map(|node| pass.input.reaches.storage(&node.id))
+    };
+    let names = storages()
+        .flatten()
+        .flat_map(|storage| storage.volumes.iter().flatten());
+    for (name, _) in names.filter(|(name, _)| state.dataset(name).set_aside_from.is_none()) {
+        let origin = SetAsideBy::of(name)
+            .and_then(|cause| state.datasets().find(|(title, _)| cause.is_from(title)));
+        if let Some((title, origin)) = origin {
+            let dataset = pass.datasets.edit(name);
+            dataset.set_aside_from = Some(title.to_owned());
+            dataset.project.clone_from(&origin.project);
+        }
+    }
+    for (name, _) in state
+        .datasets()
+        .filter(|(_, dataset)| dataset.set_aside_from.is_some())
+    {
+        if storages().all(|storage| storage.is_some_and(|storage| storage.lacks(name))) {
+            pass.datasets.edit(name).set_aside_from = None;
+        }
+    }
+}
+
 /// Adds the changed records to the plan.
 pub(super) fn store(pass: &mut PlanPass<'_>) {
-    let state = pass.input.state;
-    for (name, record) in std::mem::take(&mut pass.volumes) {
-        let change = if record.copies.is_empty() {
-            Ok(state.remove_record::<VolumeRecord>(&name))
-        } else {
-            state.put_record(&name, &record)
-        };
+    for change in pass.datasets.take_changes() {
         match change {
-            Ok(change) => pass.plan.changes.extend(change),
-            Err(error) => log::warn!("cannot record the node of volume {name}: {}", error.message),
+            Ok(change) => pass.plan.changes.push(change),
+            Err(error) => log::warn!("cannot record a dataset: {}", error.message),
         }
     }
 }

@@ -7,7 +7,7 @@
 
 use super::Context;
 use crate::volumes::data::{ServiceData, holder, removal_command};
-use crate::volumes::{self, VolumeRecord};
+use crate::volumes::{self, Standing};
 use skep_model::error::ApiError;
 use skep_model::leaves_data;
 use skep_model::replication::{is_adopted, keeps_volumes, stands_for};
@@ -123,9 +123,10 @@ fn removal_if_older(
     before: &Mount,
     after: &Mount,
 ) -> Option<String> {
-    let record: ServiceData = context.state.record(service).unwrap_or_default();
+    let standing = context.state.dataset(&after.source).standing_of(service);
     // The record lacks a volume that an older version has left, as in the restore of an old backup.
-    let is_older = stands_for(after, before) || record.left_volumes.contains(&after.source);
+    let is_older =
+        stands_for(after, before) || matches!(standing, Some(Standing::Left | Standing::LeftNewer));
     let is_there = after.kind == "volume" && exists(context, &after.source);
     removal_command(context.state, service, &after.source).filter(|_| is_older && is_there)
 }
@@ -133,7 +134,7 @@ fn removal_if_older(
 fn exists(context: &Context<'_>, volume: &str) -> bool {
     let state = context.state;
     (context.has_volume)(volume)
-        || state.record_version::<VolumeRecord>(volume) > 0
+        || state.dataset(volume).has_copies()
         || state.replicated_volume(volume).is_some()
 }
 
@@ -473,9 +474,9 @@ fn was_written(context: &Context<'_>, service: &Service, mount: &Mount) -> bool 
         task.node.is_some() && observed.is_none_or(|observed| observed.has_started())
     };
     // After a reboot, a node reports no start for a task that waits, so only the records show it.
-    let data = context.state.record::<ServiceData>(&service.spec.name);
+    let data = ServiceData::of(context.state, &service.spec.name);
     let is_recorded = data.is_some_and(|data| data.has_mount(mount))
-        || context.state.record_version::<VolumeRecord>(&mount.source) > 0;
+        || context.state.dataset(&mount.source).has_copies();
     let tasks = context.state.assignments_of(&service.id);
     let mut tasks = tasks.filter(has_mount).peekable();
     // A service that is scaled to 0 has no task to tell.

@@ -118,8 +118,8 @@ fn put(state: &State, stack: &str, files: &ProjectFiles) -> Result<Vec<Change>, 
         return Ok(change.into_iter().collect());
     }
     let with_data: BTreeSet<String> = state
-        .records::<ServiceData>()
-        .filter_map(|(name, _)| Some(ServiceData::of_removed(state, name)?.stack))
+        .services_with_data()
+        .filter_map(|name| Some(ServiceData::of_removed(state, name)?.stack))
         .collect();
     let is_gone = |name: &&str| {
         *name != stack && !with_data.contains(*name) && state.stack_services(name).next().is_none()

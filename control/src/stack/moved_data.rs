@@ -5,7 +5,6 @@ use super::transaction::Transaction;
 use super::whole_project::{self, whole_project_volume};
 use crate::request::mount_sources::mounts;
 use crate::state::State;
-use crate::volumes::VolumeRecord;
 use crate::volumes::data::{ServiceData, all_kept_volumes, holder};
 use skep_model::error::ApiError;
 use skep_model::leaves_data;
@@ -38,7 +37,11 @@ pub(super) fn check(
     {
         check_kept_volumes(transaction, old, specs).map_err(ApiError::invalid)?;
     }
-    let recorded = state.record_ids::<VolumeRecord>(whole_project_volume(stack));
+    let whole = whole_project_volume(stack);
+    let recorded = state
+        .datasets()
+        .filter(|(name, dataset)| name.starts_with(&whole) && dataset.has_copies())
+        .map(|(name, _)| name);
     let replicated = state.record_ids::<ReplicatedVolume>(whole_project_volume(stack));
     let replicated = replicated.filter(|name| holder(state, name).is_some());
     let mut existing: BTreeSet<&str> = recorded.chain(replicated).collect();
@@ -56,13 +59,12 @@ pub(super) fn check(
 /// Returns the stack's services that have been removed, and whose data is still there. The one that
 /// has started with its mounts most recently is the first.
 fn removed_services(state: &State, stack: &str) -> Vec<ServiceSpec> {
-    let mut names: Vec<&str> = state.record_ids::<ServiceData>(String::new()).collect();
-    names.sort_by_key(|name| Reverse(state.record_version::<ServiceData>(name)));
-    let specs = names.into_iter().filter_map(|name| {
-        let record = ServiceData::of_removed(state, name)?;
-        (record.stack == stack).then(|| record.to_spec(name))
-    });
-    specs.collect()
+    let removed = state
+        .services_with_data()
+        .filter_map(|name| Some((name, ServiceData::of_removed(state, name)?)));
+    let mut own: Vec<_> = removed.filter(|(_, data)| data.stack == stack).collect();
+    own.sort_by_key(|(_, data)| Reverse(data.since));
+    own.iter().map(|(name, data)| data.to_spec(name)).collect()
 }
 
 /// Returns true if the stack's files no longer have a service of this name.

@@ -41,7 +41,7 @@ fn origin(state: &State, stack: &str) -> Option<ProjectOrigin> {
 fn removed_with_data(state: &State, stack: &str) -> ProjectServices {
     let mut services = ProjectServices::default();
     let prefix = format!("{stack}_");
-    for name in state.record_ids::<ServiceData>(prefix.clone()) {
+    for name in state.services_with_data() {
         let data = ServiceData::of_removed(state, name).filter(|data| data.stack == stack);
         if let Some((key, data)) = name.strip_prefix(&prefix).zip(data) {
             services.add(stack, key, &data.repository);

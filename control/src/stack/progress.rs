@@ -440,7 +440,7 @@ impl<'a> Evidence<'a> {
         let adoptions: Vec<Adoption> = adoptions.collect();
         let stack = service.spec.labels.get(STACK_LABEL);
         let is_held = |order: PointOrder| {
-            order.sources.is_empty() && stack.is_some_and(|stack| order.stacks.contains(stack))
+            !order.is_older_restore() && stack.is_some_and(|stack| order.stacks.contains(stack))
         };
         if adoptions.iter().any(|adoption| adoption.error.is_some())
             || points::release_without_point(state, service).is_some()

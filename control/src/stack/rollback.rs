@@ -77,9 +77,8 @@ pub fn rollback_step(
 
 /// Returns true if a rollback has led to `revision`, and has left a volume as it was.
 fn awaits_data(state: &State, stack: &str, revision: u64) -> bool {
-    let volumes = crate::volumes::stacks::by_stack(state).remove(stack);
-    let names = volumes.iter().flatten();
-    let mut logs = names.filter_map(|name| state.record::<replication::ReleaseLog>(name));
+    let names = state.volumes_of_stack(stack).into_iter();
+    let mut logs = names.filter_map(|name| state.record::<replication::ReleaseLog>(&name));
     logs.any(|log| log.awaits_data_of(revision))
 }
 

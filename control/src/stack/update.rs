@@ -275,6 +275,14 @@ pub(super) fn follow_verdict(
             forget_attempts(&mut record, &update, update.images.keys());
             judge_again(transaction, stack)?;
         }
+        // It fails with the network too, so the isolation was not the cause.
+        (Undone, _)
+            if history
+                .current()
+                .is_some_and(|old| old.status == RevisionStatus::Failed) =>
+        {
+            record.needs_network = false
+        }
         (_, RevisionStatus::Deployed) if history.rollout.revision == update.to => {
             update.stage = Deployed;
             // The dependants that an isolation has held back count for the probation.

@@ -348,6 +348,7 @@ impl State {
     }
 
     fn remove_file(&mut self, id: &FileId) {
+        self.dataset_index.note_change(id);
         if let Some(file) = self.files.remove(id) {
             let key = (file.kind, file.spec.name.clone());
             self.file_names.remove(&key);
@@ -356,6 +357,7 @@ impl State {
     }
 
     pub(super) fn put_file(&mut self, file: StoredFile) {
+        self.dataset_index.note_change(&file.id);
         let key = (file.kind, file.spec.name.clone());
         self.file_names.insert(key, file.id.clone());
         self.totals.add(estimated_size(&file.spec.labels));

@@ -9,6 +9,7 @@ mod allocated;
 mod applications;
 mod backup;
 mod change;
+pub(crate) mod datasets;
 pub(crate) mod dependencies;
 pub(crate) mod fencing;
 pub(crate) mod kept_access;
@@ -31,6 +32,7 @@ pub use applications::{
 pub(crate) use backup::RESTORE_INDEX_JUMP;
 pub use backup::{BACKUP_BYTES_MAX, Backup, LogPosition};
 pub use change::Change;
+pub(crate) use datasets::DatasetDrafts;
 pub(crate) use lookup::not_found;
 pub use socket_users::avoids_restricted_workers;
 pub use version::VERSION;
@@ -81,6 +83,7 @@ pub struct State {
     service_names: BTreeMap<String, ServiceId>,
     network_names: BTreeMap<String, NetworkId>,
     network_index: NetworkIndex,
+    dataset_index: datasets::DatasetIndex,
     file_names: BTreeMap<(FileKind, String), FileId>,
     /// Index of the few nodes that have the manager role or a Raft id.
     managers: BTreeSet<NodeId>,

@@ -29,15 +29,12 @@ pub struct RecordKind {
     pub has_events: bool,
 }
 
-/// Which nodes hold a local volume, under its name. The quota allows about 5,000 copies.
-pub(crate) const VOLUME: RecordKind = RecordKind::for_managers("local-volume", 1 << 20);
-
-/// Where a service's data is, under the service's name. The quota allows about 4,000 mounts.
+/// A volume or a bound path, under its title. The quota allows about 4,000. With the name that 0.5.0 has for the
+/// copies of a volume, that version still finds them after a fallback.
+pub(crate) const DATASET: RecordKind = RecordKind::for_managers("local-volume", 4 << 20);
+/// Where 0.5.0 has the mounts of datasets, under each service's name, and their identities, under their titles.
 pub(crate) const SERVICE_DATA: RecordKind = RecordKind::for_managers("service-data", 2 << 20);
-
-/// The identities of a volume or a bound path, under its title. The quota allows about 5,000 copies.
 pub(crate) const KNOWN_DATA: RecordKind = RecordKind::for_managers("known-data", 1 << 20);
-
 /// Which nodes hold a host path, under that path. The quota allows about 1,500.
 pub(crate) const HOST_PATH: RecordKind = RecordKind {
     is_sent_to_nodes: true,
@@ -184,7 +181,7 @@ pub(crate) const KINDS: &[&RecordKind] = &[
     &ALERT_SETTINGS,
     &ALERT_LEDGER,
     &AUTOMATIC_ROLLBACK,
-    &VOLUME,
+    &DATASET,
     &SERVICE_DATA,
     &KNOWN_DATA,
     &BACKUP_LOG,
@@ -235,7 +232,7 @@ impl RecordKind {
             &STACK_CONTENT,
             &STACK_RELEASE,
             &PROJECT_FILES,
-            &VOLUME,
+            &DATASET,
             &SERVICE_DATA,
             &KNOWN_DATA,
             &BACKUP_LOG,

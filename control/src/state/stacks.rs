@@ -100,7 +100,7 @@ impl State {
         let restore = self.record::<data_restore::DataRestore>("");
         let mut orders = self.records::<replication::PointOrder>();
         restore.is_some_and(|restore| restore.is_open())
-            || orders.any(|(_, order)| order.sources.is_empty() && order.stacks.contains(stack))
+            || orders.any(|(_, order)| !order.is_older_restore() && order.stacks.contains(stack))
     }
 
     /// Returns the update that the present rollout of a stack belongs to.

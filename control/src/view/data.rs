@@ -1,8 +1,9 @@
 //! Lists the places at which services have their data, for backups and for `doctor`.
 
+use crate::state::datasets::is_kept_volume_at;
 use super::*;
+use crate::volumes::Standing;
 use crate::volumes::data::{ServiceData, all_kept_volumes, has_data};
-use crate::volumes::known::KnownData;
 use skep_model::backup::{
     BackedUpData, BoundPath, DataPlace, LastBackup, SavedData, SavedVolume, name_of_path,
 };
@@ -45,15 +46,21 @@ impl View<'_> {
 
     /// Returns the directories whose data has moved into a project's volume.
     pub fn left_paths(&self) -> Vec<String> {
-        let records = self.state.records::<ServiceData>();
-        records.flat_map(|(_, record)| record.left_paths).collect()
+        let mounts = self
+            .state
+            .datasets()
+            .flat_map(|(_, dataset)| &dataset.mounts);
+        let copied = mounts.filter(|recorded| recorded.standing == Standing::Copied);
+        copied
+            .map(|recorded| recorded.mount.source.clone())
+            .collect()
     }
 
     /// Returns the volumes and paths whose data was on a node that has been removed, each with the
     /// name of its service. A path has `bound`.
     pub fn lost_data(&self) -> Vec<(String, SavedVolume)> {
         let mut all = Vec::new();
-        for (service, record) in self.state.records::<ServiceData>() {
+        for (service, record) in ServiceData::all(self.state) {
             let mut lost = record.lost(self.state, service);
             lost.retain(|lost| {
                 lost.target.is_empty() || !lists_target(&record.no_backup, &lost.target)
@@ -108,7 +115,7 @@ impl View<'_> {
         }
         let unsaved = volumes.chain(paths).filter_map(|(title, holder)| {
             // Only what a node has reported is data that a backup would take, unlike a socket or NFS.
-            let known = state.record::<KnownData>(&title)?.copies.remove(&holder)?;
+            let known = state.dataset(&title).identities.get(&holder)?;
             let above = title.match_indices('/').map(|(end, _)| &title[..end]);
             let candidates = above.chain([title.as_str()]);
             let mut candidates = candidates.filter_map(|title| saved.get(title)).flatten();
@@ -132,10 +139,12 @@ impl View<'_> {
                 let named = record.mounts.iter();
                 let named = named.filter(|mount| lists_target(target, &mount.target));
                 excluded.extend(named.map(|mount| mount.source.clone()));
-                let kept = kept_volume_name(service, 1, target);
-                let hash = kept.rsplit('.').next().unwrap_or_default();
+
                 let kept = all_kept_volumes(state, service).into_iter();
-                excluded.extend(kept.filter(|name| name.ends_with(hash)).map(str::to_owned));
+                excluded.extend(
+                    kept.filter(|name| is_kept_volume_at(name, target))
+                        .map(str::to_owned),
+                );
             }
         }
         // One project volume holds all paths below its top-level name, so it is excluded only if
@@ -190,11 +199,6 @@ impl View<'_> {
         dropped.collect()
     }
 
-    /// Returns the volumes of each stack, also of one that has been removed.
-    pub fn volumes_by_stack(&self) -> BTreeMap<String, BTreeSet<String>> {
-        crate::volumes::stacks::by_stack(self.state)
-    }
-
     /// Returns true if a task of the stack runs, or is meant to.
     pub fn stack_runs(&self, stack: &str) -> bool {
         let services = self.state.stack_services(stack);
@@ -223,7 +227,7 @@ fn covers(saved: &SavedData, title: &str, holder: &NodeId, own: Option<&DataIden
 /// leader before 0.4.0 stores none, and none is stored for a global service.
 fn current_records(state: &State) -> Vec<(&str, ServiceData)> {
     let mut records = Vec::new();
-    for (name, mut record) in state.records::<ServiceData>() {
+    for (name, mut record) in ServiceData::all(state) {
         match state.service_named(name) {
             Some(service) => {
                 let label = service.spec.labels.get(NO_BACKUP_LABEL);

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::state::Change;
-use crate::state::records::{HOST_PATH, REPLICATED_VOLUME, Record as _, VOLUME};
-use crate::volumes::{self, VolumeRecord};
+use crate::state::records::{DATASET, HOST_PATH, REPLICATED_VOLUME, Record as _};
+use crate::volumes::{self, Dataset};
 use skep_model::replication::{CopyReport, Fault, ReplicatedVolume};
 
 /// One node's copy of a local volume.
@@ -37,18 +37,18 @@ impl View<'_> {
                 local.map(|(name, _)| ((name.clone(), node.clone()), VolumeLocation::default())),
             );
         }
-        for (name, record) in state.records::<VolumeRecord>() {
+        for (name, record) in state.datasets() {
             for copy in record
                 .copies
-                .into_iter()
+                .iter()
                 .filter(|it| state.node(&it.node).is_some())
             {
-                let location = all.entry((name.to_owned(), copy.node)).or_default();
+                let location = all.entry((name.to_owned(), copy.node.clone())).or_default();
                 location.was_used = !copy.users.is_empty();
                 location.services.extend(
                     copy.users
-                        .into_iter()
-                        .map(|user| user.service)
+                        .iter()
+                        .map(|user| user.service.clone())
                         .filter(|it| state.service_named(it).is_some()),
                 );
             }
@@ -276,12 +276,9 @@ pub(super) fn separation_event(before: &State, change: &Change, time: WallTime) 
         return None;
     };
     let record = before.record_change(change)?;
-    let name = (*record.kind == VOLUME).then_some(record.id)?;
-    let known = before
-        .record::<VolumeRecord>(name)
-        .unwrap_or_default()
-        .separations;
-    let mut new = VolumeRecord::from_bytes(&file.spec.data)?.separations;
+    let name = (*record.kind == DATASET).then_some(record.id)?;
+    let known = &before.dataset(name).separations;
+    let mut new = Dataset::from_bytes(&file.spec.data)?.separations;
     new.retain(|it| !known.contains(it));
     let messages = new
         .iter()

@@ -1,7 +1,6 @@
 //! Says what a takeover by this manager would do, from its own state and its own replicas.
 
 use super::*;
-use crate::volumes::VolumeRecord;
 use skep_model::error::ApiError;
 use skep_model::replication::{CopyReport, ReplicatedVolume, lag_text};
 use skep_model::takeover::Takeover;
@@ -90,7 +89,7 @@ impl View<'_> {
     /// Names the data that is not replicated, and is on a lost board.
     fn stranded_data(&self, is_lost: &dyn Fn(&NodeId) -> bool) -> BTreeSet<String> {
         let mut places = BTreeSet::new();
-        for (name, record) in self.state.records::<VolumeRecord>() {
+        for (name, record) in self.state.datasets() {
             let lost = record.used_copies().filter(|copy| is_lost(&copy.node));
             places.extend(lost.map(|copy| (name.to_owned(), copy.hostname.clone())));
         }

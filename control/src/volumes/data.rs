@@ -1,20 +1,14 @@
-//! The record of where a service's data is. It is kept under the service's name, so it outlasts
-//! `stack rm`.
-//!
-//! Invariant: the record changes only once a task has started with other mounts. So a release that
-//! never started, or an adoption that did not finish, leaves it at the place that has the data.
-//! A service that is restored as a stopped one gets its first record without a task.
+//! Where a service's data is, by the mounts that the datasets have recorded.
 
-use super::{VolumeRecord, kept_volumes};
+use crate::state::datasets::{kept_mount, title_of};
+use super::{DataMount, Standing, kept_volumes};
 use crate::state::State;
-use crate::state::records::{Record, RecordKind, SERVICE_DATA};
-use serde::{Deserialize, Serialize};
 use skep_model::origin::repository;
 use skep_model::*;
 use std::collections::BTreeSet;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+/// The current mounts of one service.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ServiceData {
     /// Empty for a service outside any stack.
     pub(crate) stack: String,
@@ -23,22 +17,14 @@ pub(crate) struct ServiceData {
     /// The mounts with data with which its latest task has started.
     pub(crate) mounts: Vec<Mount>,
     /// The targets of its volumes without a name, except those that only its image declares.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) anonymous_targets: Vec<String>,
     /// The nodes on which its slots have last used the host paths among those. The nodes of a
     /// volume are in that volume's record, because services share volumes.
     pub(crate) nodes: BTreeSet<NodeId>,
     /// The value of its label [`NO_BACKUP_LABEL`].
     pub(crate) no_backup: String,
-    /// The volumes that it has written to before it got others at their targets.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub(crate) left_volumes: BTreeSet<String>,
-    /// Those of them whose writes it lacks, because a rollback has returned it to an older volume.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub(crate) newer_volumes: BTreeSet<String>,
-    /// The directories of a node that it has written to before their project's volume took their place.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub(crate) left_paths: BTreeSet<String>,
+    /// As in [`DataMount`].
+    pub(crate) since: u64,
 }
 
 /// A service's data on a node that has been removed.
@@ -52,11 +38,70 @@ pub(crate) struct LostData {
     pub(crate) hostname: Option<String>,
 }
 
-impl Record for ServiceData {
-    const KIND: &'static RecordKind = &SERVICE_DATA;
-}
-
 impl ServiceData {
+    /// Returns `None` if the service with this name has no data.
+    pub(crate) fn of(state: &State, name: &str) -> Option<Self> {
+        let mut all = state.data_mounts(name);
+        all.retain(|(_, recorded)| recorded.standing == Standing::Current);
+        all.sort_by_key(|(_, recorded)| &recorded.mount.target);
+        let (_, latest) = all.iter().max_by_key(|(_, recorded)| recorded.since)?;
+        let (kept, named): (Vec<_>, Vec<_>) = all
+            .iter()
+            .map(|(_, recorded)| recorded.mount.clone())
+            .partition(|mount| mount.source.is_empty());
+        let mut anonymous_targets: Vec<String> = kept
+            .into_iter()
+            .map(|mount| mount.target)
+            .filter(|target| !target.is_empty())
+            .collect();
+        anonymous_targets.dedup();
+        Some(Self {
+            stack: latest.stack.clone(),
+            repository: latest.repository.clone(),
+            mounts: named,
+            anonymous_targets,
+            nodes: latest.nodes.clone(),
+            no_backup: latest.no_backup.clone(),
+            since: latest.since,
+        })
+    }
+
+    /// Returns that of each service with data, with its name.
+    pub(crate) fn all(state: &State) -> impl Iterator<Item = (&str, Self)> {
+        state
+            .services_with_data()
+            .filter_map(|name| Some((name, Self::of(state, name)?)))
+    }
+
+    /// Returns what the datasets record of these mounts and of the `kept` volumes, each with its dataset's title.
+    pub(crate) fn to_mounts(
+        &self,
+        service: &str,
+        kept: &BTreeSet<String>,
+    ) -> Vec<(String, DataMount)> {
+        let named = self
+            .mounts
+            .iter()
+            .map(|mount| (title_of(mount).to_owned(), mount.clone()));
+        let kept = kept
+            .iter()
+            .map(|name| (name.clone(), kept_mount(name, &self.anonymous_targets)));
+        let recorded = |mount| DataMount {
+            service: service.to_owned(),
+            stack: self.stack.clone(),
+            repository: self.repository.clone(),
+            mount,
+            nodes: self.nodes.clone(),
+            no_backup: self.no_backup.clone(),
+            since: self.since,
+            standing: Standing::Current,
+        };
+        named
+            .chain(kept)
+            .map(|(title, mount)| (title, recorded(mount)))
+            .collect()
+    }
+
     /// Describes a task with this template that runs on `nodes`.
     pub(crate) fn new(labels: &Labels, task: &TaskSpec, mut nodes: BTreeSet<NodeId>) -> Self {
         let all = task.container_spec.mounts.iter();
@@ -71,6 +116,7 @@ impl ServiceData {
                 driver.options.remove(PROJECT_IMAGE_OPTION);
             }
         }
+        mounts.sort_by(|one, other| one.target.cmp(&other.target));
         if mounts.iter().all(|mount| data_path(mount).is_none()) {
             nodes.clear();
         }
@@ -86,47 +132,6 @@ impl ServiceData {
             no_backup: label(NO_BACKUP_LABEL),
             ..Self::default()
         }
-    }
-
-    /// Takes over what the `earlier` record knows of other volumes, and adds those that this one replaces.
-    pub(crate) fn succeed(&mut self, earlier: &Self, labels: &Labels) {
-        self.left_volumes.clone_from(&earlier.left_volumes);
-        self.newer_volumes.clone_from(&earlier.newer_volumes);
-        self.left_paths.clone_from(&earlier.left_paths);
-        for before in &earlier.mounts {
-            if self
-                .mounts
-                .iter()
-                .any(|after| replication::stands_for(after, before))
-            {
-                self.left_paths.insert(before.source.clone());
-            }
-        }
-        let is_bound = |path: &String| self.mounts.iter().any(|mount| mount.source == *path);
-        self.left_paths.retain(|path| !is_bound(path));
-        for before in earlier.mounts.iter().filter(|mount| mount.kind == "volume") {
-            let is_successor =
-                |after: &&Mount| after.target == before.target && after.source != before.source;
-            let Some(after) = self.mounts.iter().find(is_successor) else {
-                continue;
-            };
-            self.left_volumes.insert(before.source.clone());
-            // With that label, the owner has chosen to do without the later writes.
-            if earlier.left_volumes.contains(&after.source) && !leaves_data(labels, &after.target) {
-                self.newer_volumes.insert(before.source.clone());
-            }
-        }
-    }
-
-    /// Forgets the left volumes that it mounts again, or that have been removed. One that is then
-    /// made again has other data.
-    pub(crate) fn forget_volumes(&mut self, state: &State) {
-        let is_left = |volume: &String| {
-            (holder(state, volume).is_some() || state.replicated_volume(volume).is_some())
-                && self.mounts.iter().all(|mount| mount.source != *volume)
-        };
-        self.left_volumes.retain(is_left);
-        self.newer_volumes.retain(is_left);
     }
 
     /// Returns true if the latest task has started with this source at this target.
@@ -148,7 +153,7 @@ impl ServiceData {
 
     /// Returns the record of a service that has been removed, without the data that is gone too.
     pub(crate) fn of_removed(state: &State, name: &str) -> Option<Self> {
-        let mut record: Self = state.record(name)?;
+        let mut record = Self::of(state, name)?;
         record.mounts.retain(|mount| exists(state, mount));
         let has_any = !record.mounts.is_empty() || !all_kept_volumes(state, name).is_empty();
         (has_any && state.service_named(name).is_none()).then_some(record)
@@ -170,13 +175,11 @@ impl ServiceData {
                 })
             }));
         }
-        let kept = state.record_ids::<VolumeRecord>(format!("{name}."));
-        let kept = kept.filter(|volume| is_kept_volume_of(name, volume));
+        let kept = state.kept_datasets(name).map(|(volume, _)| volume);
         let named = self.mounts.iter().filter(|mount| mount.kind == "volume");
         let named = named.map(|mount| (mount.source.as_str(), mount.target.as_str()));
         for (volume, target) in named.chain(kept.map(|volume| (volume, ""))) {
-            let record: VolumeRecord = state.record(volume).unwrap_or_default();
-            let copies = record.used_copies().filter(|copy| {
+            let copies = state.dataset(volume).used_copies().filter(|copy| {
                 is_removed(&copy.node) && copy.users.iter().any(|user| user.service == name)
             });
             lost.extend(copies.map(|copy| LostData {
@@ -208,6 +211,8 @@ impl ServiceData {
     }
 }
 
+
+
 /// Returns true if a node is known to have what a removed service wrote to this mount.
 fn exists(state: &State, mount: &Mount) -> bool {
     if mount.kind == "bind" {
@@ -227,18 +232,14 @@ pub(crate) fn holder<'a>(state: &'a State, volume: &str) -> Option<&'a Node> {
         let mut nodes = [&record.primary].into_iter().chain(&record.replicas);
         return nodes.find_map(|node| state.node(node));
     }
-    let record: VolumeRecord = state.record(volume)?;
-    let mut copies = record.used_copies();
+    let mut copies = state.dataset(volume).used_copies();
     copies.find_map(|copy| state.node(&copy.node))
 }
 
 /// Returns the nodes on which the service with this name has last used a volume or a path.
 pub(crate) fn nodes_with(state: &State, service: &str, title: &str) -> BTreeSet<NodeId> {
     let mut nodes = if title.starts_with('/') {
-        state
-            .record::<ServiceData>(service)
-            .unwrap_or_default()
-            .nodes
+        ServiceData::of(state, service).unwrap_or_default().nodes
     } else {
         holder(state, title)
             .map(|node| node.id.clone())
@@ -251,10 +252,11 @@ pub(crate) fn nodes_with(state: &State, service: &str, title: &str) -> BTreeSet<
 
 /// Returns true if a service has data on the node that no replica has.
 pub(crate) fn is_held_by(state: &State, node: &NodeId) -> bool {
-    let mut volumes = state.records::<VolumeRecord>();
-    let mut services = state.records::<ServiceData>();
-    volumes.any(|(_, record)| record.used_copies().any(|copy| copy.node == *node))
-        || services.any(|(_, record)| record.nodes.contains(node))
+    state.datasets().any(|(_, dataset)| {
+        let mut mounts = dataset.mounts.iter();
+        dataset.used_copies().any(|copy| copy.node == *node)
+            || mounts.any(|mount| mount.standing == Standing::Current && mount.nodes.contains(node))
+    })
 }
 
 /// Returns the command that removes a volume which a service no longer mounts.
@@ -280,9 +282,8 @@ pub(crate) fn removal_command(state: &State, service: &str, volume: &str) -> Opt
 
 /// Returns the volumes that nodes have named for any slot of the service with this name.
 pub(crate) fn all_kept_volumes<'a>(state: &'a State, service: &str) -> BTreeSet<&'a str> {
-    let prefix = format!("{service}.");
-    let local = state.record_ids::<VolumeRecord>(prefix.clone());
-    let replicated = state.record_ids::<replication::ReplicatedVolume>(prefix);
+    let local = state.kept_datasets(service).map(|(name, _)| name);
+    let replicated = state.record_ids::<replication::ReplicatedVolume>(format!("{service}."));
     let all = local.chain(replicated);
     all.filter(|name| is_kept_volume_of(service, name) && holder(state, name).is_some())
         .collect()
@@ -305,19 +306,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_stored_form_stays_readable() {
-        let stored = r#"{"stack":"shop","repository":"postgres","nodes":["a"],"no_backup":"/films",
-            "mounts":[{"Type":"bind","Source":"/srv/till","Target":"/data"}]}"#;
-        let record = ServiceData::from_bytes(stored.as_bytes()).unwrap();
-        assert_eq!(record.mounts[0].source, "/srv/till");
-        assert_eq!(record.nodes, BTreeSet::from(["a".into()]));
-        assert_eq!(
-            record.stack + &record.repository + &record.no_backup,
-            "shoppostgres/films"
-        );
-    }
-
-    #[test]
     fn a_repository_has_no_tag_and_keeps_its_port() {
         for image in [
             "host:5000/db",
@@ -326,13 +314,5 @@ mod tests {
         ] {
             assert_eq!(repository(image), "host:5000/db");
         }
-    }
-}
-
-#[cfg(test)]
-mod compat {
-    #[test]
-    fn reads_format_1() {
-        skep_compat::json::<super::ServiceData>("service-data");
     }
 }

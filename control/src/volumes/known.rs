@@ -1,27 +1,10 @@
-//! The record of which data belongs at a volume's name or at a bound path. It outlasts the services
-//! that have used the data, and the data itself.
-//!
-//! Invariant: the recorded identity changes only to one that descends from it, to one that an agent
-//! has put there on request, or when the owner accepts another.
+//! Finds the identities of a task's data, and the services that write to a dataset.
 
 use crate::state::State;
-use crate::state::records::{KNOWN_DATA, Record, RecordKind};
-use serde::{Deserialize, Serialize};
 use skep_model::data_report::data_title;
 use skep_model::data_terms::KnownCopy;
 use skep_model::*;
 use std::collections::{BTreeMap, BTreeSet};
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct KnownData {
-    /// By their nodes. A replicated volume has one, under the empty ID.
-    pub(crate) copies: BTreeMap<NodeId, KnownCopy>,
-}
-
-impl Record for KnownData {
-    const KIND: &'static RecordKind = &KNOWN_DATA;
-}
 
 /// Returns the key of a node's copy in the record with this title.
 pub(crate) fn holder(state: &State, title: &str, node: &NodeId) -> NodeId {
@@ -55,8 +38,11 @@ pub(crate) fn copies_of(state: &State, task: &Assignment) -> BTreeMap<String, Kn
         return BTreeMap::new();
     };
     let copies = titles(state, task).into_iter().filter_map(|title| {
-        let mut record: KnownData = state.record(&title)?;
-        let copy = record.copies.remove(&holder(state, &title, node))?;
+        let copy = state
+            .dataset(&title)
+            .identities
+            .get(&holder(state, &title, node))?
+            .clone();
         Some((title, copy))
     });
     copies.collect()
@@ -88,16 +74,5 @@ impl<'a> Writers<'a> {
         let owner = owner.and_then(|service| self.state.service_named(service));
         let named = self.by_title.get(title).into_iter().flatten().copied();
         named.chain(owner).collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn reads_format_1() {
-        // That count told when a forced update had accepted the data, which a request does now.
-        skep_compat::json_without::<KnownData>("known-data", &["forced_updates"]);
     }
 }

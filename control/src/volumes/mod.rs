@@ -1,4 +1,4 @@
-//! Which local volumes a task uses, and the record of the nodes that hold them.
+//! Which local volumes a task uses, and which nodes hold them.
 //!
 //! Each node that has a volume of some name has a *copy*. Copies of a local volume are
 //! independent. A *user* is a slot of a service, known by the service's name, so that it
@@ -9,11 +9,10 @@ pub(crate) mod data;
 pub(crate) mod hold;
 pub(crate) mod known;
 pub(crate) mod points;
-mod record;
-pub(crate) mod stacks;
+mod stacks;
 pub(crate) mod unprotected;
 
-pub(crate) use record::{Separation, User, VolumeCopy, VolumeRecord};
+pub(crate) use crate::state::datasets::{DataMount, Dataset, Separation, Standing, User, VolumeCopy};
 pub(crate) use skep_model::{binds_data, has_local, is_single, local_mounts, may_have_volumes};
 
 use crate::state::State;
@@ -30,6 +29,7 @@ pub(crate) struct TaskVolume {
     /// The node has named it, because the spec does not: see [`kept_volume_name`].
     pub(crate) is_kept: bool,
 }
+
 
 /// Returns true if a task should not change its node without need: it writes to a directory there,
 /// or belongs with its Compose project.
@@ -102,7 +102,10 @@ pub(crate) fn kept_volumes<'a>(
     let mut names = std::collections::BTreeSet::new();
     if keeps_volumes(&service.spec.labels) {
         let prefix = kept_volume_prefix(&service.spec.name, slot);
-        names.extend(state.record_ids::<VolumeRecord>(prefix.clone()));
+        let used = state
+            .kept_datasets(&service.spec.name)
+            .filter(|(name, dataset)| name.starts_with(&prefix) && dataset.has_copies());
+        names.extend(used.map(|(name, _)| name));
         let replicated = state.record_ids::<ReplicatedVolume>(prefix);
         names.extend(replicated.filter(|name| state.replicated_volume(name).is_some()));
     }
@@ -115,10 +118,9 @@ pub(crate) fn holders(state: &State, task: &Assignment) -> Vec<NodeId> {
         return Vec::new();
     };
     let user = User::of(service, task);
-    let local = of_task(state, task).into_iter().filter_map(|volume| {
-        let record: VolumeRecord = state.record(&volume.name)?;
-        Some(record.copy_of(&user)?.node.clone())
-    });
+    let local = of_task(state, task)
+        .into_iter()
+        .filter_map(|volume| Some(state.dataset(&volume.name).copy_of(&user)?.node.clone()));
     let primaries = replicated(state, task).into_iter();
     let primaries = primaries.map(|(_, record)| record.primary);
     let nodes = local.chain(primaries);
@@ -209,14 +211,11 @@ pub(crate) fn forbids_overlap(state: &State, service: &Service) -> bool {
 pub(crate) fn separations(state: &State, task: &Assignment) -> Vec<(String, Separation)> {
     let found = of_task(state, task).into_iter().filter_map(|volume| {
         let user = User::of(state.service(&task.service)?, task);
-        let mut all = state
-            .record::<VolumeRecord>(&volume.name)?
-            .separations
-            .into_iter();
+        let mut all = state.dataset(&volume.name).separations.iter();
         let own = all.find(|separation| {
             separation.user == user && Some(&separation.to) == task.node.as_ref()
         });
-        Some((volume.name, own?))
+        Some((volume.name, own?.clone()))
     });
     found.collect()
 }

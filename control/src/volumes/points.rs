@@ -72,7 +72,7 @@ pub(crate) fn lacking_point(state: &State, stack: &str) -> Option<String> {
     }
     logs.find_map(|(volume, log)| {
         let reason = log.attempt_at(history.rollout.revision)?.missed.as_ref()?;
-        let own = super::stacks::by_stack(state).remove(stack)?;
+        let own = state.volumes_of_stack(stack);
         (own.contains(volume) && gets_points(state, volume))
             .then(|| format!("volume {volume} has no restore point: {reason}"))
     })
@@ -92,9 +92,7 @@ pub(crate) fn way_back_with_data(state: &State, stack: &str, revision: u64) -> S
     {
         return command;
     }
-    let volumes = super::stacks::by_stack(state)
-        .remove(stack)
-        .unwrap_or_default();
+    let volumes = state.volumes_of_stack(stack);
     let has_point = |volume: &String| {
         let log: replication::ReleaseLog = state.record(volume).unwrap_or_default();
         let mut attempts = log.attempts.iter();

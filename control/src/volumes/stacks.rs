@@ -1,38 +1,33 @@
-//! Finds the volumes of each stack, also of one that has been removed.
+//! Finds the volumes of a stack, also of one that has been removed.
 
-use super::data::{ServiceData, all_kept_volumes};
 use crate::state::State;
 use skep_model::replication::ReplicatedVolume;
 use skep_model::*;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-/// Returns the names of the volumes that a stack's services mount, or have mounted last.
-pub(crate) fn by_stack(state: &State) -> BTreeMap<String, BTreeSet<String>> {
-    let mut all: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for (service, record) in state.records::<ServiceData>() {
-        let names = all.entry(record.stack).or_default();
-        let mounts = record.mounts.into_iter();
-        let named = mounts.filter(|mount| mount.kind == "volume");
-        names.extend(named.map(|mount| mount.source));
-        names.extend(record.left_volumes);
+impl State {
+    /// Returns the names of the volumes that a stack's services mount, or have mounted last.
+    pub fn volumes_of_stack(&self, stack: &str) -> BTreeSet<String> {
+        let recorded = self.datasets().filter(|(title, dataset)| {
+            !title.starts_with('/') && dataset.mounts.iter().any(|mount| mount.stack == stack)
+        });
+        let mut names: BTreeSet<String> = recorded.map(|(name, _)| name.to_owned()).collect();
+        let tasks = self
+            .stack_services(stack)
+            .flat_map(|service| self.assignments_of(&service.id));
         names.extend(
-            all_kept_volumes(state, service)
-                .into_iter()
-                .map(str::to_owned),
+            tasks
+                .flat_map(|task| super::all_of(self, task))
+                .map(|(_, volume)| volume.name),
         );
+        let replicated = self.records::<ReplicatedVolume>();
+        let labelled = replicated.filter(|(_, record)| {
+            record
+                .labels
+                .get(STACK_LABEL)
+                .is_some_and(|own| own == stack)
+        });
+        names.extend(labelled.map(|(name, _)| name.to_owned()));
+        names
     }
-    for service in state.services() {
-        if let Some(stack) = service.spec.labels.get(STACK_LABEL) {
-            let tasks = state.assignments_of(&service.id);
-            let volumes = tasks.flat_map(|task| super::all_of(state, task));
-            let names = all.entry(stack.clone()).or_default();
-            names.extend(volumes.map(|(_, volume)| volume.name));
-        }
-    }
-    for (name, mut record) in state.records::<ReplicatedVolume>() {
-        if let Some(stack) = record.labels.remove(STACK_LABEL) {
-            all.entry(stack).or_default().insert(name.to_owned());
-        }
-    }
-    all
 }

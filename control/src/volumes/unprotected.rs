@@ -1,6 +1,6 @@
 //! Names the data that a service wants replicated, and that skep cannot protect.
 
-use super::{VolumeRecord, binds_data, local_mounts};
+use super::{binds_data, local_mounts};
 use crate::state::State;
 use skep_model::replication::{obstacle, replicate_options};
 use skep_model::*;
@@ -19,7 +19,7 @@ pub(crate) fn reason(state: &State, name: &str) -> Option<String> {
             service.spec.name
         ));
     }
-    let record: VolumeRecord = state.record(name).unwrap_or_default();
+    let record = state.dataset(name);
     let copies = record
         .used_copies()
         .filter(|copy| state.node(&copy.node).is_some());

@@ -45,6 +45,27 @@ fn a_rollback_of_a_rollback_does_not_hide_the_point() {
 }
 
 #[test]
+fn a_project_claims_no_volume_by_its_name() {
+    let shop = Shop::open(1, Place::AnonymousVolume, false);
+    let import = |volume: &str, content: &str| {
+        shop.run(&format!("echo {content} >../photo; tar -C .. -c photo | skep volume import -f {volume} -")).ok();
+    };
+    import("shop_photos", "old");
+    shop.run(&format!("skep compose -p shop_two up -d --wait; skep compose down; skep {BACKUP}")).ok();
+    import("shop_photos", "new");
+    shop.skep(&format!("{RESTORE} --force shop_two")).ok();
+    let restored = shop.skep(&format!("{RESTORE} --force shop"));
+    assert!(restored.code == 0 && restored.err.contains("Restored shop_till.1."), "{restored}");
+    assert_eq!(shop.run("skep volume export shop_photos | tar -xO ./photo").ok(), "new");
+
+    shop.wait_for_text("compose -p shop_two history", "before-restore-1");
+    shop.skep("compose -p shop_two down -v").ok();
+    shop.wait_for_text("compose -p shop_two history", "shop_two_till.1.");
+    let history = shop.wait_for_text("compose history", "shop_till.1.");
+    assert!(!history.contains("shop_two"), "{history}");
+}
+
+#[test]
 fn a_rollback_with_data_works_just_after_a_stop() {
     let mut shop = Shop::open(1, Place::NamedVolume, true);
     shop.release(Migration::Silent).ok();

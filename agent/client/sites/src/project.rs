@@ -92,7 +92,9 @@ impl Fleet for Sites {
         &self.platforms
     }
 
-    fn running(&self, _image: &str) -> Option<Digest> {
+    fn runs_repository_of(&self, _image: &str) -> bool { false }
+
+fn running(&self, _image: &str) -> Option<Digest> {
         None
     }
 

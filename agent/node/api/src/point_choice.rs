@@ -28,7 +28,7 @@ pub(crate) async fn choose<B: Peers + Replicas>(node: &B, request: &Restore) -> 
     let project = node.view(move |view| {
         // The point that is being made may be the right one, so no choice can be made before it.
         let mut orders = view.state().records::<PointOrder>().map(|(_, order)| order);
-        match orders.find(|order| order.sources.is_empty() && order.stacks.contains(&stack)) {
+        match orders.find(|order| !order.is_older_restore() && order.stacks.contains(&stack)) {
             Some(order) => Err(Error::busy(format!("skep is {}", order.describe()))),
             None => Ok(Project::read(view, stack)),
         }

@@ -5,13 +5,11 @@ use crate::http::response::{self, Reply, created, no_content};
 use crate::http::router::{RouteTarget, Router};
 use crate::replication;
 use crate::unsupported::CLUSTER_VOLUMES;
-use skep_backend::{Peers, Replicas, SET_ASIDE_INFIX, System, Volume, VolumeCreate, Volumes};
+use skep_backend::{Peers, Replicas, System, Volume, VolumeCreate, Volumes};
 use skep_base::error::{Error, Kind, Result};
-use skep_model::replication::{
-    DRIVER, KEEP_MS_DEFAULT, KEEP_OPTION, PointPolicy, diverged_from, keep_text,
-};
-use skep_model::{ID_LEN, PROJECT_DRIVER, STACK_LABEL};
-use skep_types::backup::KEPT_INFIX;
+use skep_model::SetAsideBy;
+use skep_model::replication::{DRIVER, KEEP_MS_DEFAULT, KEEP_OPTION, PointPolicy, keep_text};
+use skep_model::{PROJECT_DRIVER, STACK_LABEL};
 use skep_types::volume::{self, CreateRequest, ListResponse, PruneResponse, UsageData};
 use std::collections::BTreeSet;
 
@@ -85,19 +83,12 @@ async fn inspect<B: Peers + Replicas + Volumes>(call: Call<B>) -> Result<Reply> 
     Ok(response::json(&body))
 }
 
-/// Returns true if the volume may have the only copy of files that skep took out of another.
-fn is_set_aside(name: &str) -> bool {
-    diverged_from(name).is_some() || name.contains(SET_ASIDE_INFIX) || name.contains(KEPT_INFIX)
-}
-
 /// What would be no volume under Docker is removed only by name: a replicated volume, files that were
 /// set aside, a directory of a project, and what a restore has saved of another node.
 fn is_dangling(volume: &Volume) -> bool {
     let name = &volume.name;
     let is_of_project = name.contains(&format!("_{PROJECT_DRIVER}"));
-    let former_node = name.rsplit_once(".from-");
-    let is_of_other_node = former_node.is_some_and(|(_, node)| node.len() == ID_LEN);
-    let is_kept = is_set_aside(name) || is_of_project || is_of_other_node;
+    let is_kept = SetAsideBy::of(name).is_some() || is_of_project;
     volume.users == 0 && volume.driver != DRIVER && !is_kept
 }
 
@@ -107,7 +98,7 @@ async fn remove<B: Peers + Replicas + System + Volumes>(call: Call<B>) -> Result
     }
     // skep has chosen that node, so the user should not have to find it.
     let name = call.param("name");
-    if is_set_aside(name) && call.node.volume(name).await.is_err() {
+    if SetAsideBy::of(name).is_some() && call.node.volume(name).await.is_err() {
         return crate::volume_transfer::remove(call).await;
     }
     call.node

@@ -27,6 +27,3 @@ pub struct VolumeCreate {
     pub labels: Labels,
     pub options: Labels,
 }
-
-/// Part of the name of each volume with files that a release has taken out of a project volume.
-pub const SET_ASIDE_INFIX: &str = ".skep-aside.";

@@ -58,8 +58,7 @@ pub const DATA_PATH: &str = "/skep/v1/data";
 pub const SOURCES_PATH: &str = "/skep/v1/data/sources";
 /// The label of a saved path that belongs to a project, and to which no service writes.
 pub const READ_ONLY_LABEL: &str = "read-only";
-/// What the name of replaced files has between their old name and a number.
-pub const KEPT_INFIX: &str = ".before-restore-";
+
 pub use skep_model::stack::RESTORE_SOURCE;
 
 /// Maximum size of the JSON list of a backup's volumes.
@@ -94,6 +93,8 @@ pub struct BackupAge {
     /// The services' data that the last backup lacks, each as `TITLE` or `TITLE on HOST`.
     pub unsaved: BTreeSet<String>,
     pub log: BackupLog,
+/// The fleet makes a backup each night.
+pub is_scheduled: bool,
 }
 
 /// The named volumes of a swarm.

@@ -3,11 +3,13 @@
 mod data_mounts;
 mod host_path;
 mod project_mount;
+mod set_aside;
 mod storage;
 mod volume;
 
 pub use data_mounts::*;
 pub use host_path::*;
 pub use project_mount::*;
+pub use set_aside::*;
 pub use storage::*;
 pub use volume::*;

@@ -38,8 +38,7 @@ mod compat {
     fn reads_the_records_beside_a_volumes_own() {
         // The record of a restore has its progress and its outcome now.
         skep_compat::json_without::<super::PointPolicy>("volume-points", &["last_restore"]);
-        let of_restores = ["is_rollback_due", "exchanged", "failure", "keeps_files"];
-        skep_compat::json_without::<super::PointOrder>("point-order", &of_restores);
+        skep_compat::json::<super::PointOrder>("point-order");
         skep_compat::json::<super::Promotion>("volume-promotion");
         skep_compat::json::<super::Adoption>("volume-adoption");
         skep_compat::json_without::<super::StorageNotes>("storage-notes", &["has_exchanged"]);

@@ -191,8 +191,26 @@ pub struct PointOrder {
     /// A restore waits for it, and can keep the present files without it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub precedes_restore: bool,
-    /// Not empty in an order with which 0.5.0 has begun a restore. No node carries that out.
+    #[serde(flatten)]
+pub older_restore: OlderRestore,
+}
+
+/// What an order has if 0.5.0 has begun a restore with it. The leader makes a restore of that.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OlderRestore {
     pub sources: BTreeMap<String, PointSource>,
+    /// The stack of the order's label has yet to get its revision.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_rollback_due: bool,
+    /// Not empty once all files are exchanged.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub exchanged: BTreeMap<String, String>,
+    /// Why the volumes may not match the stack's revision.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failure: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_files: bool,
 }
 
 impl PointOrder {
@@ -200,7 +218,9 @@ impl PointOrder {
         session_name(self.id)
     }
 
-    /// Says what the order waits for.
+    pub fn is_older_restore(&self) -> bool { !self.older_restore.sources.is_empty() }
+
+/// Says what the order waits for.
     pub fn describe(&self) -> String {
         let local = self.places.values().flatten().map(SavedVolume::title);
         let titles: Vec<&str> = self

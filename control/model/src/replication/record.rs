@@ -129,15 +129,6 @@ pub fn plan_rounds(
     plans.collect()
 }
 
-/// What the name of a volume that was set aside has between its old name and its number.
-pub const DIVERGED: &str = ".diverged-";
-
-/// Returns the replicated volume from which the local volume `name` was set aside.
-pub fn diverged_from(name: &str) -> Option<&str> {
-    let (volume, number) = name.rsplit_once(DIVERGED)?;
-    number.parse::<u64>().ok().map(|_| volume)
-}
-
 /// Says what to do about the volume `aside` on `host`.
 pub fn diverged_remedy(aside: &str, host: &str) -> String {
     format!(

@@ -4,6 +4,7 @@ use super::*;
 use crate::engine::log_version::decode_entry;
 use crate::state::VERSION;
 use crate::state::records::{KINDS, Record};
+use crate::state::datasets::conversion::{self, OlderIdentities, OlderMounts};
 use serde_json::json;
 use skep_model::replication::{
     Adoption, FailoverLog, PointOrder, PointPolicy, Promotion, ReleaseLog, ReplicatedVolume,
@@ -92,9 +93,9 @@ fn data_directories_of_0_5_0_have_every_kind_of_record_and_each_is_read_whole() 
         check::<alerts::AlertSettings>,
         check::<alerts::Ledger>,
         check::<health::AutomaticRollback>,
-        check::<crate::volumes::VolumeRecord>,
-        check::<crate::volumes::data::ServiceData>,
-        check::<crate::volumes::known::KnownData>,
+        check::<crate::volumes::Dataset>,
+        check::<OlderMounts>,
+        check::<OlderIdentities>,
         check::<backup::BackupLog>,
         check::<backup::BackedUpData>,
         check::<ReleaseLog>,
@@ -124,6 +125,41 @@ fn data_directories_of_0_5_0_have_every_kind_of_record_and_each_is_read_whole() 
         .collect();
     assert!(missing.is_empty(), "no fixture has the kinds {missing:?}");
     assert_eq!(found.len(), KINDS_OF_0_5_0);
+}
+
+#[test]
+fn the_records_of_data_of_0_5_0_become_datasets_that_lack_nothing() {
+    let mut mounts = 0;
+    for (fixture, directory) in DIRECTORIES {
+        let mut state = stored_state(fixture, directory);
+        let stored = |state: &State, key: FileId| {
+            serde_json::from_slice::<serde_json::Value>(&state.file(&key).unwrap().spec.data)
+                .unwrap()
+        };
+        let older = state.clone();
+        let changes = conversion::finish(&state).unwrap();
+        state.apply(state.version() + 1, WallTime(1), changes);
+        assert!(state.datasets().eq(older.datasets()));
+        assert_eq!(state.record_ids::<OlderMounts>(String::new()).count(), 0);
+        for title in older.record_ids::<OlderIdentities>(String::new()) {
+            let copies = stored(&older, OlderIdentities::KIND.key(title))["copies"].clone();
+            assert_eq!(
+                state.dataset(title).identities,
+                serde_json::from_value(copies).unwrap()
+            );
+        }
+        for service in older.record_ids::<OlderMounts>(String::new()) {
+            let before = stored(&older, OlderMounts::KIND.key(service));
+            let data = crate::volumes::data::ServiceData::of(&state, service).unwrap();
+            assert_eq!(data.stack, before["stack"]);
+            assert_eq!(serde_json::json!(data.nodes), before["nodes"]);
+            for mount in serde_json::from_value::<Vec<Mount>>(before["mounts"].clone()).unwrap() {
+                assert!(data.mounts.contains(&mount), "{service}: {mount:?}");
+                mounts += 1;
+            }
+        }
+    }
+    assert!(mounts > 0);
 }
 
 impl TestNode {

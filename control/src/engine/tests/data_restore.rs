@@ -195,11 +195,11 @@ fn a_failed_step_undoes_a_restore_only_while_no_file_can_have_changed() {
 
 #[test]
 fn a_rollback_that_0_5_0_has_left_halfway_holds_its_tasks_until_the_next_rollout() {
-    for (stage, is_held) in [("Fetching", false), ("Stopping", false), ("Applying", true)] {
+    for (is_rollback_due, is_held) in [(false, false), (true, true)] {
         let mut node = TestNode::with_swarm();
         node.deploy_stack(release("now"));
         let stored = serde_json::json!({
-            "id": 7, "stage": stage, "stacks": ["shop"], "is_rollback_due": true,
+            "id": 7, "stage": "Applying", "stacks": ["shop"], "is_rollback_due": is_rollback_due, "exchanged": {"data": ""},
             "label": {"Release": {"Stack": "shop", "From": 2, "To": 1}},
             "sources": {"data": {"point": "p", "holder": "n"}},
         });
@@ -214,10 +214,10 @@ fn a_rollback_that_0_5_0_has_left_halfway_holds_its_tasks_until_the_next_rollout
         node.input(Input::Wake);
         let has_order =
             |node: &TestNode| node.engine.state.records::<PointOrder>().next().is_some();
-        assert_eq!(has_order(&node), is_held, "{stage}");
+        assert_eq!(has_order(&node), is_held);
         node.deploy_stack(release("next"));
         node.input(Input::Wake);
-        assert!(!has_order(&node), "{stage}");
+        assert!(!has_order(&node));
     }
 }
 

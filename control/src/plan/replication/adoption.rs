@@ -75,7 +75,7 @@ fn bound_before<'a>(
 
 /// Like [`bound_before`], for a service that has been removed since, and so has no such task.
 fn recorded<'a>(state: &'a State, service: &Service, mount: &Mount) -> Option<(&'a Node, String)> {
-    let record: ServiceData = state.record(&service.spec.name)?;
+    let record = ServiceData::of(state, &service.spec.name)?;
     let mut earlier = record.mounts.iter();
     let bind = earlier.find(|before| is_adopted(before, mount, &service.spec))?;
     let node = record.nodes.iter().find_map(|node| state.node(node))?;

@@ -3,7 +3,7 @@
 //! Invariant: a volume starts empty only if no node is known to have data under its name.
 
 use super::*;
-use crate::volumes::VolumeRecord;
+use crate::state::DatasetDrafts;
 
 /// The most replicated volumes of a swarm. Their records stay far below their quota, so that a
 /// failover always fits.
@@ -58,7 +58,7 @@ pub(super) fn orphans<'a>(
 /// unless it still has the local volume that it ran with.
 pub(super) fn is_needed(input: PlanInput<'_>, name: &str) -> bool {
     let state = input.state;
-    let local: VolumeRecord = state.record(name).unwrap_or_default();
+    let local = state.dataset(name);
     let has_local = local.used_copies().any(|copy| {
         let listed = input
             .reaches
@@ -108,7 +108,7 @@ pub(super) fn first_record(
             ..record
         });
     }
-    let local: VolumeRecord = state.record(name).unwrap_or_default();
+    let local = state.dataset(name);
     let is_used = |node: &Node| local.used_copies().any(|it| it.node == node.id);
     let holders = state.nodes().filter(|node| {
         let listed = input
@@ -178,11 +178,12 @@ pub(super) fn establish(input: PlanInput<'_>, group: &mut Group<'_>) -> Vec<Chan
         return Vec::new();
     }
     group.records().for_each(|it| it.origin = None);
-    group
-        .volumes
-        .iter()
-        .filter_map(|it| input.state.remove_record::<VolumeRecord>(it.0))
-        .collect()
+    let mut datasets = DatasetDrafts::new(input.state);
+    for (name, _) in &group.volumes {
+        datasets.edit(name).copies.clear();
+    }
+    // The records shrink, so their quota cannot refuse them.
+    datasets.take_changes().flatten().collect()
 }
 
 /// Returns a volume that never had a primary, and should be planned anew or stay local.

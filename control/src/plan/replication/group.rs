@@ -271,7 +271,8 @@ impl<'a> Group<'a> {
         }
         let mut local = volumes::of_task(state, &user.next).into_iter();
         let left = local.find(|it| {
-            pass.volume(&it.name)
+            pass.datasets
+                .get(&it.name)
                 .used_copies()
                 .any(|copy| copy.node == *primary)
         })?;

@@ -2,7 +2,7 @@
 
 use super::*;
 use skep_model::error::ApiError;
-use skep_model::replication::{Failover, LaterWrites, PointLabel, diverged_from};
+use skep_model::replication::{Failover, LaterWrites, PointLabel};
 
 /// How long a returned node must have reported no later writes, in milliseconds. It reports its
 /// copies and its local volumes apart.

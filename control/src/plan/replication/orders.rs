@@ -16,7 +16,7 @@ const STOPPED_WAIT_MS: u64 = 180_000;
 
 pub(super) fn open(state: &State) -> impl Iterator<Item = PointOrder> {
     let orders = state.records::<PointOrder>().map(|(_, order)| order);
-    orders.filter(|order| order.sources.is_empty())
+    orders.filter(|order| !order.is_older_restore())
 }
 
 fn concerns(state: &State, order: &PointOrder, task: &Assignment) -> bool {
@@ -54,7 +54,7 @@ pub(in crate::plan) fn wait_reason(state: &State, task: &Assignment) -> Option<S
         return volumes::points::release_without_point(state, service);
     };
     Some(match &order.label.release {
-        Some(step) if !order.sources.is_empty() => format!(
+        Some(step) if order.is_older_restore() => format!(
             "its data may not match its revision, because a rollback has not finished: run `{}`",
             state
                 .ways_back(&step.stack)
@@ -64,22 +64,6 @@ pub(in crate::plan) fn wait_reason(state: &State, task: &Assignment) -> Option<S
     })
 }
 
-/// Returns the changes that drop the orders with which 0.5.0 has begun restores. One that may have exchanged
-/// the files of a rollback holds its tasks back until the stack gets another rollout.
-fn drop_older_restores(state: &State) -> impl Iterator<Item = Change> {
-    let older = state.records::<PointOrder>().filter(|(key, order)| {
-        let is_undecided = |stack: &String| {
-            let history = state.record::<StackHistory>(stack);
-            history.is_some_and(|history| {
-                history.rollout.since < state.record_version::<PointOrder>(key)
-            })
-        };
-        let may_have_exchanged =
-            order.stage == OrderStage::Applying && order.stacks.iter().any(is_undecided);
-        !order.sources.is_empty() && !may_have_exchanged
-    });
-    older.filter_map(|(key, _)| state.remove_record::<PointOrder>(key))
-}
 
 /// How far the nodes have come in the present stage of an order.
 struct Progress {
@@ -95,7 +79,7 @@ pub(super) fn advance(input: PlanInput<'_>, timers: &mut Timers) -> Vec<Change> 
     timers
         .orders
         .retain(|id, _| all.iter().any(|order| order.id == *id));
-    let mut changes: Vec<Change> = drop_older_restores(state).collect();
+    let mut changes = Vec::new();
     for order in &all {
         let since = *timers.orders.entry(order.id).or_insert(input.now);
         let progress = progress(input, order);

@@ -3,8 +3,7 @@
 use super::*;
 use skep_model::error::ApiError;
 use skep_model::replication::{
-    KEEP_MS_DEFAULT, KEEP_OPTION, VolumeReply, VolumeRequest, VolumeStatus, diverged_from,
-    parse_keep,
+    KEEP_MS_DEFAULT, KEEP_OPTION, VolumeReply, VolumeRequest, VolumeStatus, parse_keep,
 };
 
 /// Returns the changes for a request, and its reply.

@@ -1,9 +1,7 @@
 //! Shows a volume's copies, and says what is wrong with them.
 
 use super::*;
-use skep_model::replication::{
-    CopyState, CopyStatus, VolumeStatus, diverged_from, diverged_remedy,
-};
+use skep_model::replication::{CopyState, CopyStatus, VolumeStatus, diverged_remedy};
 
 pub(super) fn of(
     pass: &mut PlanPass<'_>,

@@ -51,7 +51,7 @@ pub(crate) fn ties(
     let user = User::of(service, task);
     let recorded = used
         .iter()
-        .find_map(|it| Some(pass.volume(&it.name).copy_of(&user)?.node.clone()));
+        .find_map(|it| Some(pass.datasets.get(&it.name).copy_of(&user)?.node.clone()));
     let mut ties = Vec::from_iter(current.or(recorded).map(|node| (node, Tie::Own)));
     ties.extend(imported);
     let has_common_volume = has_common_volume(state, service, task);
@@ -59,7 +59,7 @@ pub(crate) fn ties(
         .iter()
         .filter(|volume| volume.is_per_slot || volumes::is_single(service) || has_common_volume)
     {
-        let copies = pass.volume(&volume.name).used_copies();
+        let copies = pass.datasets.get(&volume.name).used_copies();
         ties.extend(copies.map(|copy| (copy.node.clone(), Tie::Shared)));
     }
     if is_sticky {
@@ -91,7 +91,7 @@ pub(crate) fn ties(
     // A task without volumes may start before those that must follow it, and have data.
     for other in others.iter().filter(|_| used.is_empty()) {
         for mount in volumes::local_mounts(&other.spec.task_template) {
-            let copies = pass.volume(&mount.source).used_copies();
+            let copies = pass.datasets.get(&mount.source).used_copies();
             ties.extend(copies.map(|copy| (copy.node.clone(), Tie::Shared)));
         }
     }
@@ -277,7 +277,7 @@ fn spare_copy(
     let used = volumes::of_task(input.state, task).into_iter();
     let mut used = used.filter(|it| it.is_per_slot || volumes::is_single(group.service));
     used.find_map(|volume| {
-        let record = pass.volume(&volume.name);
+        let record = pass.datasets.edit(&volume.name);
         let holders = loads.nodes.iter().enumerate().filter(|(index, load)| {
             let backing = input
                 .reaches
@@ -327,7 +327,7 @@ pub(super) fn wait_reason(
         .filter(|_| input.is_sticky(task) && volumes::is_single(group.service))
         .filter(|_| label_bool(&group.service.spec.labels, STICKY_LABEL) != Some(false))
     {
-        let record = pass.volume(&volume.name);
+        let record = pass.datasets.get(&volume.name);
         let is_here = record.copy_on(&node.id).is_some() || has_copy(input, &node.id, volume);
         // The deploy's guard has taken a volume that no task has used for the service's data.
         let imported = holders_of(input, volume).filter(|_| record.copies.is_empty());

@@ -102,7 +102,7 @@ fn data_nodes(pass: &mut PlanPass<'_>, service: &Service) -> Vec<NodeId> {
     if nodes.is_empty() {
         // The volumes outlast `skep down`.
         for name in &names {
-            let latest = pass.volume(name).used_copies().next();
+            let latest = pass.datasets.get(name).used_copies().next();
             nodes.extend(latest.map(|copy| copy.node.clone()));
         }
     }

@@ -1,7 +1,7 @@
 //! Tests that tasks stay with their local volumes, or that their separation is recorded.
 
 use super::*;
-use crate::volumes::{VolumeRecord, separations};
+use crate::volumes::separations;
 
 fn mount(spec: &mut ServiceSpec, name: &str) {
     spec.task_template.container_spec.mounts.push(Mount {
@@ -109,7 +109,14 @@ fn a_failover_shows_until_the_other_copy_is_removed() {
     cluster.settle();
     cluster.set_storage(1, |it| it.volumes = Some(VolumeInventory::new()));
     cluster.settle();
-    assert_eq!(cluster.state.records::<VolumeRecord>().count(), 0);
+    assert_eq!(
+        cluster
+            .state
+            .datasets()
+            .filter(|(_, dataset)| dataset.has_copies())
+            .count(),
+        0
+    );
 }
 
 #[test]
@@ -125,7 +132,7 @@ fn a_sticky_task_does_not_start_on_an_empty_volume_while_another_node_has_an_imp
             mount(spec, "data");
         });
         cluster.run_a_minute();
-        let record: VolumeRecord = cluster.state.record("data").unwrap_or_default();
+        let record = cluster.state.dataset("data");
         let used: Vec<&str> = record.used_copies().map(|copy| &*copy.hostname).collect();
         // With data on two nodes, it waits.
         let expected: &[&str] = if keeps_former_volume { &[] } else { &["n0003"] };

@@ -13,7 +13,7 @@ struct Claim<'a> {
     node: Reverse<&'a NodeId>,
 }
 
-pub(super) fn decide(draft: &mut Draft<'_>) -> Result<(), ApiError> {
+pub(super) fn decide(draft: &mut Draft<'_>) {
     let input = draft.input;
     let mut lost = Vec::new();
     for (number, volume) in input.volumes.iter().enumerate() {
@@ -39,16 +39,15 @@ pub(super) fn decide(draft: &mut Draft<'_>) -> Result<(), ApiError> {
             draft.warn_of_missing(volume);
         } else if keeps_name {
             draft.take(number, volume, &volume.node);
-            move_copy(draft, volume)?;
+            move_copy(draft, volume);
         } else {
             rename(draft, number, volume);
         }
     }
-    Ok(())
 }
 
 fn claim<'a>(draft: &Draft<'_>, volume: &'a SavedVolume) -> Claim<'a> {
-    let record: VolumeRecord = draft.state.record(&volume.name).unwrap_or_default();
+    let record = draft.state.dataset(&volume.name);
     Claim {
         has_own_hostname: volume.hostname == draft.input.hostname,
         is_used: record.used_copies().any(|copy| copy.node == volume.node),
@@ -57,10 +56,8 @@ fn claim<'a>(draft: &Draft<'_>, volume: &'a SavedVolume) -> Claim<'a> {
 }
 
 /// Makes the slots that used the lost node's copy users of the restored one.
-fn move_copy(draft: &mut Draft<'_>, volume: &SavedVolume) -> Result<(), ApiError> {
-    let Some(mut record) = draft.state.record::<VolumeRecord>(&volume.name) else {
-        return Ok(());
-    };
+fn move_copy(draft: &mut Draft<'_>, volume: &SavedVolume) {
+    let record = draft.datasets.edit(&volume.name);
     let own = draft.own;
     record
         .copies
@@ -73,9 +70,6 @@ fn move_copy(draft: &mut Draft<'_>, volume: &SavedVolume) -> Result<(), ApiError
             copy.created = None;
         }
     }
-    let change = draft.state.put_record(&volume.name, &record)?;
-    draft.changes.extend(change);
-    Ok(())
 }
 
 /// Restores a volume under a name that no service mounts.
@@ -87,7 +81,7 @@ fn rename(draft: &mut Draft<'_>, number: usize, volume: &SavedVolume) {
         ..
     } = volume;
     // A node's ID is unique and valid in a volume's name, and its hostname need not be either.
-    let other = format!("{name}.from-{node}");
+    let other = format!("{name}{OTHER_NODE_INFIX}{node}");
     draft.plan.warnings.push(format!(
         "volume {name} of {hostname} is restored as {other}, because another volume has its name: before `skep node rm {hostname}`, copy it to another node with `skep volume export {other} | skep volume import --node NODE {name} -`"
     ));

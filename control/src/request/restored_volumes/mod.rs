@@ -13,7 +13,8 @@ mod replicated;
 mod tests;
 
 use super::*;
-use crate::volumes::{self, VolumeRecord};
+use crate::state::DatasetDrafts;
+use crate::volumes;
 use crate::wire::Contact;
 use skep_model::backup::{SavedVolume, Survivor, VolumePlan};
 use skep_model::replication::ReplicatedVolume;
@@ -40,6 +41,7 @@ struct Draft<'a> {
     taken: BTreeMap<String, &'a NodeId>,
     /// The same for the paths that services bind.
     taken_paths: BTreeMap<&'a str, &'a NodeId>,
+    datasets: DatasetDrafts<'a>,
     changes: Vec<Change>,
 }
 
@@ -103,12 +105,21 @@ impl SwarmRestore {
             taken: BTreeMap::new(),
             taken_paths: BTreeMap::new(),
             changes: Vec::new(),
+            datasets: DatasetDrafts::new(self.backup.state()),
         };
-        paths::decide(&mut draft)?;
-        local::decide(&mut draft)?;
+        paths::decide(&mut draft);
+        local::decide(&mut draft);
         replicated::decide(&mut draft)?;
         draft.release_tasks();
-        let Draft { plan, changes, .. } = draft;
+        let Draft {
+            plan,
+            mut changes,
+            mut datasets,
+            ..
+        } = draft;
+        for change in datasets.take_changes() {
+            changes.push(change?);
+        }
         self.backup.amend(input.wall, changes);
         Ok(plan)
     }

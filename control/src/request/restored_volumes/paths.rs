@@ -3,7 +3,7 @@
 use super::*;
 use crate::volumes::data::ServiceData;
 
-pub(super) fn decide(draft: &mut Draft<'_>) -> Result<(), ApiError> {
+pub(super) fn decide(draft: &mut Draft<'_>) {
     let input = draft.input;
     let mut saved: Vec<_> = input.volumes.iter().enumerate().collect();
     // Of several nodes with one path, the one that this node replaces keeps it.
@@ -28,37 +28,41 @@ pub(super) fn decide(draft: &mut Draft<'_>) -> Result<(), ApiError> {
             draft.taken_paths.insert(path, &volume.node);
         }
     }
-    for (service, mut record) in draft.state.records::<ServiceData>() {
-        for mount in record.mounts.iter().filter(|mount| mount.kind == "volume") {
-            take_bound_volume(draft, mount)?;
+    for (service, data) in ServiceData::all(draft.state) {
+        for mount in data.mounts.iter().filter(|mount| mount.kind == "volume") {
+            take_bound_volume(draft, mount);
         }
-        let before = record.nodes.len();
-        let mounts = &record.mounts;
-        record.nodes.retain(|node| !are_taken(draft, mounts, node));
-        if record.nodes.len() < before {
-            record.nodes.insert(draft.own.clone());
-            draft
-                .changes
-                .extend(draft.state.put_record(service, &record)?);
+        let moved = |node: &NodeId| {
+            if are_taken(draft, &data.mounts, node) {
+                draft.own.clone()
+            } else {
+                node.clone()
+            }
+        };
+        let nodes: BTreeSet<NodeId> = data.nodes.iter().map(moved).collect();
+        for (title, _) in draft.state.data_mounts(service) {
+            let mounts = draft.datasets.edit(title).mounts.iter_mut();
+            mounts
+                .filter(|mount| mount.service == service)
+                .for_each(|mount| mount.nodes.clone_from(&nodes));
         }
     }
-    Ok(())
 }
 
 /// Forgets the lost node's copy of a volume whose options bind a restored path. That copy was only a
 /// name for the path, and its record would keep the volume's services waiting for the lost node.
-fn take_bound_volume(draft: &mut Draft<'_>, mount: &Mount) -> Result<(), ApiError> {
+fn take_bound_volume(draft: &mut Draft<'_>, mount: &Mount) {
     let mut nodes = draft.taken_paths.values().copied();
     let Some(from) = nodes.find(|node| are_taken(draft, std::slice::from_ref(mount), node)) else {
-        return Ok(());
+        return;
     };
     let name = &mount.source;
     draft.taken.insert(name.clone(), from);
-    if let Some(mut record) = draft.state.record::<VolumeRecord>(name) {
-        record.copies.retain(|copy| copy.node != *from);
-        draft.changes.extend(draft.state.put_record(name, &record)?);
-    }
-    Ok(())
+    draft
+        .datasets
+        .edit(name)
+        .copies
+        .retain(|copy| copy.node != *from);
 }
 
 /// Returns true if the task binds paths with data, and this node has got them from the task's node.

@@ -30,7 +30,7 @@ fn user() -> User {
 /// The service uses `files` on `b`. `data` has its primary on `a`, and its replica on `b`.
 fn state() -> State {
     let mut state = State::default();
-    let mut files = VolumeRecord::default();
+    let mut files = crate::volumes::Dataset::default();
     files.add(&node("b"), Some(user()), Some(WallTime(5)));
     let data = ReplicatedVolume {
         epoch: EPOCH,
@@ -108,7 +108,7 @@ fn primary(number: u64) -> Holdings {
 }
 
 fn node_of_user(state: &State) -> NodeId {
-    let record: VolumeRecord = state.record("files").unwrap();
+    let record = state.dataset("files");
     record.copy_of(&user()).unwrap().node.clone()
 }
 

@@ -8,8 +8,8 @@ use skep_console::exit::CliResult;
 use skep_console::notices;
 use skep_control::state::State;
 use skep_model::backup::SavedVolume;
-use skep_model::{NodeId, STACK_LABEL, WORKER_ACCESS_LABEL, WorkerAccess};
-use skep_types::backup::{DataPlaces, KEPT_INFIX};
+use skep_model::{NodeId, OTHER_NODE_INFIX, SetAsideBy, WORKER_ACCESS_LABEL, WorkerAccess};
+use skep_types::backup::DataPlaces;
 use skep_types::node::Node;
 use skep_types::volume::Location;
 use skep_types::volume_transfer::Holder;
@@ -32,6 +32,7 @@ struct Swarm<'a> {
     saved: Vec<SavedVolume>,
     /// The node that the client has reached.
     own_id: &'a str,
+    project_of: &'a dyn Fn(&SavedVolume) -> Option<String>,
     /// Whether the services that use a volume may run on a node.
     suits: &'a dyn Fn(&SavedVolume, &Node) -> bool,
 }
@@ -57,7 +58,8 @@ pub(super) fn choose(
     volumes.retain(|_, saved| {
         let is_idle =
             |location: &Location| location.name == saved.name && location.services.is_empty();
-        !(saved.name.contains(KEPT_INFIX) && locations.iter().any(is_idle))
+        !(matches!(SetAsideBy::of(&saved.name), Some(SetAsideBy::Restore(_)))
+            && locations.iter().any(is_idle))
     });
     let info = client.info()?;
     let cluster = info.swarm.cluster.as_ref();
@@ -73,6 +75,7 @@ pub(super) fn choose(
         places,
         saved: volumes.values().cloned().collect(),
         own_id: &info.swarm.node_id,
+        project_of: &|saved| placement.backup.project_of(saved).map(str::to_owned),
     };
     let (mut destinations, warnings) = swarm.assign(volumes)?;
     for Destination { holder, volumes } in &mut destinations {
@@ -85,17 +88,6 @@ pub(super) fn choose(
     }
     warnings.iter().for_each(notices::warn);
     Ok(destinations)
-}
-
-/// An anonymous volume has no label, but the name of its service.
-fn is_in_project_of(saved: &SavedVolume, labelled: &SavedVolume) -> bool {
-    let Some(stack) = labelled.labels.get(STACK_LABEL) else {
-        return false;
-    };
-    match saved.labels.get(STACK_LABEL) {
-        Some(own) => own == stack,
-        None => saved.name.starts_with(&format!("{stack}_")),
-    }
 }
 
 impl<'a> Swarm<'a> {
@@ -145,9 +137,9 @@ impl<'a> Swarm<'a> {
 
     /// Returns the node on which services look for another part of what its project had on that node.
     fn home_of_project(&self, saved: &SavedVolume) -> Option<&'a Node> {
+        let project = (self.project_of)(saved)?;
         let mut others = self.saved.iter().filter(|other| {
-            other.node == saved.node
-                && (is_in_project_of(saved, other) || is_in_project_of(other, saved))
+            other.node == saved.node && (self.project_of)(other).as_ref() == Some(&project)
         });
         others.find_map(|other| match self.users(other)[..] {
             [only] => Some(only),
@@ -227,7 +219,7 @@ impl<'a> Swarm<'a> {
                     warnings.push(format!("{title} is not restored, because {host} gets that path from another board: see `skep backup extract`"));
                     continue;
                 }
-                saved.name = format!("{}.from-{}", saved.name, saved.node);
+                saved.name = format!("{}{OTHER_NODE_INFIX}{}", saved.name, saved.node);
                 warnings.push(format!(
                     "{title} is restored as {}, because {host} gets that volume from another board",
                     saved.name
@@ -332,12 +324,6 @@ mod tests {
                 name: name.into(),
                 node: node.into(),
                 hostname: node.into(),
-                labels: name
-                    .split_once('_')
-                    .filter(|_| !name.contains('.'))
-                    .map(|(stack, _)| (STACK_LABEL.into(), stack.into()))
-                    .into_iter()
-                    .collect(),
                 ..SavedVolume::default()
             });
         let swarm = Swarm {
@@ -346,6 +332,12 @@ mod tests {
             places: &DataPlaces::default(),
             saved: volumes.clone().collect(),
             own_id: "a",
+            project_of: &|saved| {
+                saved
+                    .name
+                    .split_once('_')
+                    .map(|(project, _)| project.to_owned())
+            },
             suits: &|saved, node| saved.name != "pinned" || node.id.as_str() == "b",
         };
         let (destinations, _) = swarm.assign(volumes.enumerate().collect())?;

@@ -37,7 +37,6 @@ use skep_console::exit::CliResult;
 use skep_console::notices;
 use skep_console::text::printable;
 use skep_control::state::{Application, Backup, State};
-use skep_model::STACK_LABEL;
 use skep_model::backup::SavedVolume;
 use skep_model::data_restore::{Handover, RestorePlan};
 
@@ -292,14 +291,9 @@ fn choose(
     };
     let application = all.remove(stack).filter(|_| !stack.is_empty());
     // A stack that was down has only its data in the backup.
-    let prefix = format!("{stack}_");
-    let is_own = |saved: &SavedVolume| match (&application, saved.labels.get(STACK_LABEL)) {
-        (Some(application), _) => application.owns(saved),
-        (None, Some(owner)) => owner == stack,
-        // An anonymous volume has no label, but the name of its service.
-        (None, None) => {
-            saved.name.starts_with(&prefix) && !all.values().any(|other| other.owns(saved))
-        }
+    let is_own = |saved: &SavedVolume| match &application {
+        Some(application) => application.owns(saved),
+        None => state.state().project_of(saved) == Some(stack),
     };
     let paths = state.state().unmounted_paths_of(stack);
     volumes.retain(|_, saved| is_own(saved) || is_shared_with(saved, stack, &paths));

@@ -1,5 +1,6 @@
 //! Finds out what the swarm of a deploy can run, and what it already has.
 
+use skep_model::origin::repository;
 use crate::look::go_on_without;
 use crate::sources::node::{NodeSource, not_found_to_none};
 use crate::swarm::{explain_docker, found_swarm, nodes, services};
@@ -212,7 +213,13 @@ impl Fleet for Target {
         })
     }
 
-    fn latest_loads(&self, images: &[&String]) -> CliResult<BTreeMap<String, LatestLoad>> {
+    fn runs_repository_of(&self, image: &str) -> bool {
+    let wanted = image_in_spec(image);
+    let mut images = self.services.iter().map(|service| &service.spec.task_template.container_spec.image);
+    images.any(|running| repository(running) == repository(&wanted))
+}
+
+fn latest_loads(&self, images: &[&String]) -> CliResult<BTreeMap<String, LatestLoad>> {
         let loads = self.client.latest_loads(images)?;
         Ok(loads
             .into_iter()

@@ -7,12 +7,10 @@ use crate::http::router::Router;
 use crate::proxy;
 use crate::restore_points::{Holder, NODE_TIMEOUT};
 use serde::{Deserialize, Serialize};
-use skep_backend::{Peers, SET_ASIDE_INFIX, Volumes};
+use skep_backend::{Peers, Volumes};
 use skep_base::error::{Error, Result};
 use skep_base::threads::unblock;
-use skep_model::replication::diverged_from;
-use skep_model::{NodeId, SECOND, WallTime};
-use skep_types::backup::KEPT_INFIX;
+use skep_model::{NodeId, SECOND, SetAsideBy, WallTime};
 use skep_types::timeline::{Entry, EntryKind};
 use skep_units::percent_encode;
 use skep_units::shell_word;
@@ -35,42 +33,11 @@ struct KeptFiles {
     time: WallTime,
 }
 
-/// Why a volume was set aside, with the volume that had its files.
-enum Cause<'a> {
-    /// It has only the start of that volume's name.
-    Release(&'a str),
-    Restore(&'a str),
-    Failover(&'a str),
-}
-
-fn cause_of(name: &str) -> Option<Cause<'_>> {
-    if let Some(volume) = diverged_from(name) {
-        return Some(Cause::Failover(volume));
-    }
-    match name.rsplit_once(KEPT_INFIX) {
-        Some((volume, number)) if number.parse::<u32>().is_ok() => Some(Cause::Restore(volume)),
-        _ => name
-            .split_once(SET_ASIDE_INFIX)
-            .map(|(start, _)| Cause::Release(start)),
-    }
-}
-
 /// Returns true if the volume `name` has files that were taken out of one of the project's.
 pub(super) fn is_of(project: &Project, name: &str) -> bool {
-    let after_project = |text: &str| {
-        text.strip_prefix(&project.name)
-            .map(|rest| rest.chars().next())
-    };
-    match cause_of(name) {
-        Some(Cause::Release(start)) => matches!(after_project(start), Some(None | Some('.'))),
-        // The kept files outlast `down -v`, after which only their name tells whose they are.
-        Some(Cause::Restore(volume) | Cause::Failover(volume)) => {
-            project.volumes.contains(volume)
-                || after_project(volume) == Some(Some('_'))
-                    && !project.foreign_volumes.contains(volume)
-        }
-        None => false,
-    }
+    // The leader may have yet to record files that were set aside a moment ago.
+    let is_new = |cause: SetAsideBy<'_>| project.volumes.iter().any(|volume| cause.is_from(volume));
+    project.set_aside.contains(name) || SetAsideBy::of(name).is_some_and(is_new)
 }
 
 async fn list<B: Volumes>(call: Call<B>) -> Result<Reply> {
@@ -80,7 +47,7 @@ async fn list<B: Volumes>(call: Call<B>) -> Result<Reply> {
 
 async fn list_own<B: Volumes>(node: &B, paths: Vec<String>) -> Result<Vec<KeptFiles>> {
     let volumes = node.volumes(false).await.into_iter();
-    let kept = volumes.filter(|volume| cause_of(&volume.name).is_some());
+    let kept = volumes.filter(|volume| SetAsideBy::of(&volume.name).is_some());
     let kept = kept.map(|volume| KeptFiles {
         name: volume.name,
         time: volume.created,
@@ -118,7 +85,7 @@ fn kept_of_path(path: &str) -> io::Result<Vec<KeptFiles>> {
         for entry in entries {
             let entry = entry?;
             let name = entry.file_name();
-            if matches!(cause_of(&name.to_string_lossy()), Some(Cause::Restore(of)) if of == start)
+            if matches!(SetAsideBy::of(&name.to_string_lossy()), Some(SetAsideBy::Restore(of)) if of == start)
             {
                 all.push(KeptFiles {
                     name: entry.path().display().to_string(),
@@ -169,22 +136,23 @@ fn entry(kept: &KeptFiles, board: &str) -> Option<Entry> {
     let save = format!(
         "`skep volume export -o kept.tar {operands}` saves these files, and `skep volume rm {operands}` deletes them"
     );
-    let (files, advice) = match cause_of(name)? {
-        Cause::Restore(path) if name.starts_with('/') => (
+    let (files, advice) = match SetAsideBy::of(name)? {
+        SetAsideBy::Restore(path) if name.starts_with('/') => (
             format!("what a restore has replaced in {path}"),
             format!(
                 "to return to these files, stop the project, and move them to {path} on {board}"
             ),
         ),
-        Cause::Restore(volume) => (
+        SetAsideBy::Restore(volume) => (
             format!("what a restore has replaced in {volume}"),
             format!(
                 "{save}. To have them replace the present files, stop the project, and run `skep volume \
                  export {operands} | skep volume import --force {volume} -`"
             ),
         ),
-        Cause::Release(_) => ("what a release has removed or replaced".to_owned(), save),
-        Cause::Failover(volume) => (format!("writes that {volume} lacks"), save),
+        SetAsideBy::Release(_) => ("what a release has removed or replaced".to_owned(), save),
+        SetAsideBy::Failover(volume) => (format!("writes that {volume} lacks"), save),
+        SetAsideBy::OtherNode(volume) => (format!("what another board had in {volume}"), save),
     };
     Some(Entry {
         name: name.clone(),

@@ -42,8 +42,8 @@ pub(crate) struct Project {
     pub(crate) is_running: bool,
     is_compose: bool,
     volumes: BTreeSet<String>,
-    /// The volumes of the other stacks.
-    foreign_volumes: BTreeSet<String>,
+    /// The volumes with files that were taken out of its own.
+    set_aside: BTreeSet<String>,
     /// Those of `volumes` that are replicated, each with its releases.
     replicated: BTreeMap<String, ReleaseLog>,
     paths: Vec<DataPlace>,
@@ -54,8 +54,7 @@ pub(crate) struct Project {
 impl Project {
     pub(crate) fn read(view: View<'_>, name: String) -> Self {
         let state = view.state();
-        let mut by_stack = view.volumes_by_stack();
-        let volumes = by_stack.remove(&name).unwrap_or_default();
+        let volumes = state.volumes_of_stack(&name);
         let is_replicated = |volume: &&String| {
             let record = state.record::<ReplicatedVolume>(volume);
             record.is_some_and(|record| !record.is_removed)
@@ -80,7 +79,7 @@ impl Project {
             local_point: state
                 .record::<LocalPoint>(&name)
                 .filter(|point| point.missed.is_none()),
-            foreign_volumes: by_stack.into_values().flatten().collect(),
+            set_aside: state.set_aside_volumes(&name),
             volumes,
             paths,
             name,

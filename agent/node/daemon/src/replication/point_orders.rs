@@ -100,7 +100,7 @@ impl Run {
                     smol::Timer::after(POLL).await;
                     continue;
                 }
-                _ if !order.sources.is_empty() => Err(Error::conflict(
+                _ if order.is_older_restore() => Err(Error::conflict(
                     "the leader runs an older version than this node: finish the upgrade",
                 )),
                 stage if !self.places.is_empty() => self.copy_places(stage).await,

@@ -15,7 +15,7 @@ use skep_console::meter::Meter;
 use skep_control::state::{Backup, Change};
 use skep_model::ServiceSpec;
 use skep_model::identity::{DataCopy, DataIdentity};
-use skep_model::{PROJECT_DRIVER, WallTime};
+use skep_model::{PROJECT_DRIVER, STACK_LABEL, WallTime};
 use std::io;
 use std::ops::Range;
 

@@ -354,7 +354,6 @@ mod compat {
             "routes",
             router
                 .patterns()
-                .into_iter()
                 .chain(retired.map(String::from)),
         );
     }

@@ -8,10 +8,10 @@
 use super::tree::{Content, has, mode_of, owner_of};
 use super::{Changes, Entries, Update, list, set_access};
 use crate::volumes::{Volume, Volumes};
-use skep_backend::SET_ASIDE_INFIX;
 use skep_base::disk;
 use skep_base::error::Result;
-use skep_model::{Labels, PROJECT_DRIVER};
+use skep_model::Labels;
+use skep_model::SET_ASIDE_INFIX;
 use skep_tree::Inode;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -202,8 +202,7 @@ struct Series<'a> {
 
 impl<'a> Series<'a> {
     fn of(volumes: &'a Volumes, project_volume: &str, cause: Cause) -> Self {
-        // The leader and an import would take a name with the driver's for a project volume.
-        let project = project_volume.replace(&format!("_{PROJECT_DRIVER}"), "");
+        let project = skep_model::project_stem(project_volume);
         let stem = format!("{project}{SET_ASIDE_INFIX}{}-", cause.as_str());
         let numbered =
             |volume: Volume| Some((volume.name.strip_prefix(&stem)?.parse().ok()?, volume));
