@@ -23,7 +23,7 @@ pub struct KnownCopy {
     pub may_start_empty: bool,
 }
 
-/// Says that the node has other data than the record.
+/// Records that the node has other data than the record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Mismatch {
@@ -102,7 +102,7 @@ impl DataTerms {
     }
 
     pub fn write_to(&self, labels: &mut Labels) {
-        // Only the leader sets these terms, and not whoever wrote the service's labels.
+        // Only the leader sets these terms, and not the author of the service's labels.
         labels.remove(DATA_TERMS_LABEL);
         if *self != Self::default() {
             let text = serde_json::json!(self).to_string();
@@ -132,7 +132,7 @@ pub fn restore_command(labels: &Labels) -> String {
     }
 }
 
-/// Says what the owner can do about a [`Mismatch`].
+/// Describes what the owner can do about a [`Mismatch`].
 pub fn mismatch_remedy(service: &str, labels: &Labels) -> String {
     format!(
         "put the right data back, run `{}`, or continue on this data with `{}`",

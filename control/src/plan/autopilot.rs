@@ -53,7 +53,7 @@ pub(super) fn plan(pass: &mut PlanPass<'_>) {
         }
     }
     // Two managers lose their quorum with either board. Only an owner can then take over, so that is
-    // the owner's choice, and nobody's at a site.
+    // the owner's choice, and a site has no owner present.
     let is_site = input.state.record_version::<Site>("") > 0;
     let stays_alone =
         desired > 2 && lacks_third_manager(input, &quorum) && (is_site || quorum.total == 1);

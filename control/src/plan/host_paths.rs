@@ -261,7 +261,7 @@ fn is_holder(input: PlanInput<'_>, path: &str, node: &Node) -> bool {
     holders.iter().any(|holder| holder.id == node.id)
 }
 
-/// Says that `node` has lost `path`.
+/// Returns the message that `node` has lost `path`.
 fn gone(service: &Service, path: &str, node: &Node) -> String {
     let ServiceSpec { name, labels, .. } = &service.spec;
     format!(

@@ -120,7 +120,7 @@ impl KeptServices {
         self.list(&self.steps)
     }
 
-    /// Says which services stay at the failed revision, and why.
+    /// Describes which services stay at the failed revision, and why.
     pub(crate) fn describe(&self) -> String {
         let cause = if self.steps.is_empty() {
             format!(
@@ -153,7 +153,7 @@ impl KeptServices {
     }
 }
 
-/// Returns true if the owner has said that the service's older and newer versions can use the same data.
+/// Returns true if the owner has declared that the service's older and newer versions can use the same data.
 pub(crate) fn fits_either_data(state: &State, service: &Service) -> bool {
     service.spec.update_config.as_ref().is_some_and(|config| {
         let starts_first =

@@ -38,7 +38,7 @@ pub(super) fn sequel(history: &StackHistory, failed: &StackRevision) -> Option<S
     })
 }
 
-/// Says that the leader's rollback has left the data alone, and how to return that too.
+/// Returns the note that the leader's rollback has left the data alone, and how to return that too.
 pub(super) fn data_remedy(view: View<'_>, stack: &str, history: &StackHistory) -> String {
     let rollout = &history.rollout;
     if rollout.inherits_data && has_restore_points(view, stack, rollout.revision) {

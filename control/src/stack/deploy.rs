@@ -128,7 +128,7 @@ fn commit(
             rollout.inherits_data = named
                 .iter()
                 .any(|name| ServiceData::of_removed(evidence.state, name).is_some());
-            // Nobody could free space for a site or a restore, and only a rollback would end the wait.
+            // No operator could free space for a site or a restore, and only a rollback would end the wait.
             rollout.needs_points = options.rollback_on_failure && !options.is_stored();
         }
     }

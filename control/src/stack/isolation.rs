@@ -9,7 +9,7 @@ use crate::volumes;
 use skep_model::calendar::is_scheduled;
 use skep_model::updates::{Isolation, ProjectUpdates};
 
-/// Returns `None` if somebody else might write to the `data`, or learn of a write, during the update
+/// Returns `None` if another project or a client might write to the `data`, or learn of a write, during the update
 /// of the `changed` services.
 pub(super) fn arrange(
     state: &State,
@@ -52,7 +52,7 @@ pub(super) fn arrange(
     let mut others = state
         .services()
         .filter(|service| !belongs_to(&service.spec.labels, stack));
-    // A service that may overlap with its successor serves without a break, as its owner has asked.
+    // A service that may overlap with its successor serves without a break, as its owner has declared.
     let is_open = running
         .iter()
         .any(|Service { spec, .. }| reaches_out(state, stack, spec) || may_overlap(&spec.labels))

@@ -28,7 +28,7 @@
 //! - Every object passes the same validation as in a request of its own.
 //! - The last revision that worked stays in the history, and an automatic rollback returns to it.
 //! - No automatic rollback starts an older image on data that a step or a newer image has changed, unless
-//!   the owner has asked for that.
+//!   the owner has allowed that.
 
 mod addresses;
 mod aftermath;

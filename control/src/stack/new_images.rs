@@ -1,6 +1,6 @@
 //! Finds out what the new images of a failed revision have done to their services' data.
 //!
-//! Invariant: data counts as unchanged only if each node on which a newer image has run says that it is
+//! Invariant: data counts as unchanged only if each node on which a newer image has run reports that it is
 //! as the image to which the leader would return has left it.
 
 use super::*;

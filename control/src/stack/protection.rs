@@ -1,4 +1,4 @@
-//! Arranges the way back for a release that nobody watches: a point of its project's data, and its isolation.
+//! Arranges the way back for an unattended release: a point of its project's data, and its isolation.
 
 use super::update_data::Safeguard;
 use super::*;
@@ -30,7 +30,7 @@ pub(super) fn protect_order(
                 && volumes::data::has_data(before, old)
         })
     };
-    // Nobody could mend what is in the way, so such a release goes on like any other.
+    // No operator could remove an obstacle, so such a release goes on like any other.
     let data = Safeguard::of(before, stack).unwrap_or_default();
     if data.is_empty() || !state.revision_services(stack).any(may_change_data) {
         return Ok(());

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - The release, the update's record and the meaning of its tags change in one log entry. So does
 //!   each verdict, with the update's stage.
-//! - The data goes back by itself only if the release has failed in isolation, so that nobody has learnt
+//! - The data goes back by itself only if the release has failed in isolation, so that no client has learnt
 //!   of a write since its point. Its earlier images then return only together with that data.
 
 use super::update_data::UpdateScope;

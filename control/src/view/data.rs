@@ -1,7 +1,7 @@
 //! Lists the places at which services have their data, for backups and for `doctor`.
 
-use crate::state::datasets::is_kept_volume_at;
 use super::*;
+use crate::state::datasets::is_kept_volume_at;
 use crate::volumes::Standing;
 use crate::volumes::data::{ServiceData, all_kept_volumes, has_data};
 use skep_model::backup::{

@@ -1,4 +1,4 @@
-//! Says what a takeover by this manager would do, from its own state and its own replicas.
+//! Describes what a takeover by this manager would do, from its own state and its own replicas.
 
 use super::*;
 use skep_model::error::ApiError;

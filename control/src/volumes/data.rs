@@ -1,8 +1,8 @@
 //! Where a service's data is, by the mounts that the datasets have recorded.
 
-use crate::state::datasets::{kept_mount, title_of};
 use super::{DataMount, Standing, kept_volumes};
 use crate::state::State;
+use crate::state::datasets::{kept_mount, title_of};
 use skep_model::origin::repository;
 use skep_model::*;
 use std::collections::BTreeSet;
@@ -210,8 +210,6 @@ impl ServiceData {
         spec
     }
 }
-
-
 
 /// Returns true if a node is known to have what a removed service wrote to this mount.
 fn exists(state: &State, mount: &Mount) -> bool {

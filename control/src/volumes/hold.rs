@@ -47,3 +47,11 @@ impl State {
         self.records::<Hold>().any(|(_, hold)| hold.covers(spec))
     }
 }
+
+#[cfg(test)]
+mod compat {
+    #[test]
+    fn reads_format_1() {
+        skep_compat::json::<super::Hold>("restore-hold");
+    }
+}

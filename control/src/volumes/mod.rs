@@ -12,7 +12,9 @@ pub(crate) mod points;
 mod stacks;
 pub(crate) mod unprotected;
 
-pub(crate) use crate::state::datasets::{DataMount, Dataset, Separation, Standing, User, VolumeCopy};
+pub(crate) use crate::state::datasets::{
+    DataMount, Dataset, Separation, Standing, User, VolumeCopy,
+};
 pub(crate) use skep_model::{binds_data, has_local, is_single, local_mounts, may_have_volumes};
 
 use crate::state::State;
@@ -29,7 +31,6 @@ pub(crate) struct TaskVolume {
     /// The node has named it, because the spec does not: see [`kept_volume_name`].
     pub(crate) is_kept: bool,
 }
-
 
 /// Returns true if a task should not change its node without need: it writes to a directory there,
 /// or belongs with its Compose project.
@@ -202,7 +203,7 @@ pub(crate) fn forbids_overlap(state: &State, service: &Service) -> bool {
             && !spec.labels.contains_key(STICKY_LABEL)
             && !has_replicated(state, service)
     };
-    // Two servers on one directory lose writes, unless their owner says that they do not.
+    // Two servers on one directory lose writes, unless their owner declares that they do not.
     is_sole_writer(service)
         || is_sticky(state, service) && !may_overlap(&spec.labels) && !only_reads()
 }

@@ -1,4 +1,4 @@
-//! Says which restore points a stack's releases have, and which they have missed.
+//! Finds which restore points a stack's releases have, and which they have missed.
 
 use crate::state::State;
 use crate::state::spec_diff::RevisionComparer;

@@ -48,15 +48,29 @@ fn a_rollback_of_a_rollback_does_not_hide_the_point() {
 fn a_project_claims_no_volume_by_its_name() {
     let shop = Shop::open(1, Place::AnonymousVolume, false);
     let import = |volume: &str, content: &str| {
-        shop.run(&format!("echo {content} >../photo; tar -C .. -c photo | skep volume import -f {volume} -")).ok();
+        shop.run(&format!(
+            "echo {content} >../photo; tar -C .. -c photo | skep volume import -f {volume} -"
+        ))
+        .ok();
     };
     import("shop_photos", "old");
-    shop.run(&format!("skep compose -p shop_two up -d --wait; skep compose down; skep {BACKUP}")).ok();
+    shop.run(&format!(
+        "skep compose -p shop_two up -d --wait; skep compose -p shop_two exec -T till touch /data/sales
+        skep compose down; skep {BACKUP}"
+    ))
+    .ok();
     import("shop_photos", "new");
     shop.skep(&format!("{RESTORE} --force shop_two")).ok();
     let restored = shop.skep(&format!("{RESTORE} --force shop"));
-    assert!(restored.code == 0 && restored.err.contains("Restored shop_till.1."), "{restored}");
-    assert_eq!(shop.run("skep volume export shop_photos | tar -xO ./photo").ok(), "new");
+    assert!(
+        restored.code == 0 && restored.err.contains("Restored shop_till.1."),
+        "{restored}"
+    );
+    assert_eq!(
+        shop.run("skep volume export shop_photos | tar -xO ./photo")
+            .ok(),
+        "new"
+    );
 
     shop.wait_for_text("compose -p shop_two history", "before-restore-1");
     shop.skep("compose -p shop_two down -v").ok();

@@ -123,7 +123,10 @@ fn points_are_read_while_the_primary_is_dead_and_outlast_a_failover() {
     wait_for_starts(manager, DATA, "good bad bad");
     let restored = skep(manager, &format!("volume restore -f shop_data {before}"));
     assert!(
-        restored.code == 0 && restored.err.contains("kept as volume shop_data.before-restore-1"),
+        restored.code == 0
+            && restored
+                .err
+                .contains("kept as volume shop_data.before-restore-1"),
         "{restored}"
     );
     wait_for_starts(manager, DATA, "good bad");

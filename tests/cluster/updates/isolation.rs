@@ -1,4 +1,4 @@
-//! An update takes data back only while no customer can have been told of a write.
+//! An update takes data back only while no customer can have got a confirmation of a write.
 
 use super::*;
 use std::sync::atomic::{AtomicBool, Ordering};

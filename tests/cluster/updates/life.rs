@@ -10,6 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{env, thread};
 
+const BOARDS_MAX: usize = 3;
+
 /// `app` is updated, and `till` is a second application on the same database. Neither names it in `depends_on`.
 const PROJECT: &str = r##"
 x-skep-update: apply
@@ -25,7 +27,7 @@ services:
     <<: *server
     ports: ['8080:80']
     environment:
-      CGI: "#!/bin/sh\necho; wget -T2 -qO- http://db/cgi-bin/do?$$QUERY_STRING"
+      CGI: "#!/bin/sh\necho; wget -qO- http://db/cgi-bin/do?$$QUERY_STRING"
   db:
     <<: *server
     volumes: ['SOURCE:/data']
@@ -37,7 +39,7 @@ volumes: {data: {}, files: {}}
 /// Each image begins with this. It notes a start on the data of a newer one.
 const LOOKS: &str = "[ $(cat /files/schema 2>/dev/null || echo 0) -le $VERSION ] || touch /files/too-old; sync /files";
 const MIGRATES: &str = "echo $VERSION >/files/schema; sync /files/schema /files
-    until wget -T2 -qO- http://db/cgi-bin/do?schema$VERSION | grep stored; do sleep 0.2; done";
+    until wget -qO- http://db/cgi-bin/do?schema$VERSION | grep stored; do sleep 0.2; done";
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -73,18 +75,25 @@ struct Life {
 }
 
 impl Image {
-    const GOOD: Self = Self { migrates: false, crashes: false };
+    const GOOD: Self = Self {
+        migrates: false,
+        crashes: false,
+    };
 
     fn script(self) -> String {
         let migration = if self.migrates { MIGRATES } else { "true" };
-        let end = if self.crashes { "exit 1" } else { "exec sleep 1d" };
+        let end = if self.crashes {
+            "exit 1"
+        } else {
+            "exec sleep 1d"
+        };
         format!("{LOOKS}\n{migration}\n{end}")
     }
 }
 
 impl Life {
     fn begin(seed: usize) -> Self {
-        let mut shop = Publisher::prepare(3, |_| {});
+        let mut shop = Publisher::prepare(BOARDS_MAX, |board| board.use_disk(200));
         let directory = shop.boards[0].dir().join("sales");
         let source = match seed % 3 {
             0 => "data".to_owned(),
@@ -94,8 +103,16 @@ impl Life {
         fs::create_dir(directory).unwrap();
         fs::create_dir(shop.laptop.path("shop/data")).unwrap();
         shop.open_registry(1, "busybox");
-        shop.skep(&format!("load -q -i {}", sample("busybox").display())).ok();
-        let mut life = Self { shop, random: Random { state: seed as u64 }, source, is_replicated: false, boards: 1, version: 0 };
+        shop.skep(&format!("load -q -i {}", sample("busybox").display()))
+            .ok();
+        let mut life = Self {
+            shop,
+            random: Random { state: seed as u64 },
+            source,
+            is_replicated: false,
+            boards: 1,
+            version: 0,
+        };
         let image = life.shop.image.clone();
         life.publish(&image, Image::GOOD);
         life.deploy(&image).ok();
@@ -104,11 +121,14 @@ impl Life {
 
     fn publish(&mut self, name: &str, image: Image) {
         self.version += 1;
-        self.shop.publish_as(name, &self.version.to_string(), &image.script());
+        self.shop
+            .publish_as(name, &self.version.to_string(), &image.script());
     }
 
     fn deploy(&self, image: &str) -> CmdOutput {
-        let mut project = PROJECT.replace("IMAGE", &format!("'{image}'")).replace("SOURCE", &self.source);
+        let mut project = PROJECT
+            .replace("IMAGE", &format!("'{image}'"))
+            .replace("SOURCE", &self.source);
         if self.is_replicated {
             project += "x-skep-replicate: {max-pause: 10s}\n";
         }
@@ -120,7 +140,9 @@ impl Life {
     fn correct(&mut self) {
         let latest = self.shop.image.clone();
         self.publish(&latest, Image::GOOD);
-        within(PATIENCE, "the correction is deployed", || Some(self.deploy(&latest)).filter(|output| output.code == 0));
+        within(PATIENCE, "the correction is deployed", || {
+            Some(self.deploy(&latest)).filter(|output| output.code == 0)
+        });
     }
 
     fn take(&mut self, step: Step, fault: Fault) {
@@ -139,7 +161,7 @@ impl Life {
                 self.is_replicated = true;
                 self.deploy(&latest).ok();
             }
-            Step::AddBoard if self.boards < self.shop.boards.len() => {
+            Step::AddBoard if self.boards < BOARDS_MAX => {
                 self.shop.boards.join(self.boards, "worker").ok();
                 self.boards += 1;
             }
@@ -149,12 +171,19 @@ impl Life {
 
     fn update(&mut self, image: Image, fault: Fault) {
         let history = "compose history --format '{{.Name}} {{.Description}}'";
-        let before = self.shop.wait_for(history, |shown| shown.contains("deployed, current"));
+        let before = self
+            .shop
+            .wait_for(history, |shown| shown.contains("deployed, current"));
         let latest = self.shop.image.clone();
         self.publish(&latest, image);
-        let known: Vec<&str> = before.lines().filter_map(|line| line.split(' ').next()).collect();
+        let known: Vec<&str> = before
+            .lines()
+            .filter_map(|line| line.split(' ').next())
+            .collect();
         self.shop.wait_for(history, |shown| {
-            shown.lines().any(|line| line.contains("update of") && !known.contains(&line.split(' ').next().unwrap()))
+            shown.lines().any(|line| {
+                line.contains("update of") && !known.contains(&line.split(' ').next().unwrap())
+            })
         });
         thread::sleep(Duration::from_millis(self.random.below(8_000) as u64));
         let board = self.random.below(self.boards);
@@ -171,11 +200,18 @@ impl Life {
             }
         }
         self.shop.wait_for("compose pull --dry-run app", |shown| {
-            shown.contains("shop/app") && !shown.contains("being deployed") && !shown.contains("takes it back")
+            shown.contains("shop/app")
+                && !shown.contains("being deployed")
+                && !shown.contains("takes it back")
         });
-        let settled = self.shop.wait_for(history, |shown| shown.contains(", current") && !shown.contains("deploying, current"));
+        let settled = self.shop.wait_for(history, |shown| {
+            shown.contains(", current") && !shown.contains("deploying, current")
+        });
         if settled.contains("failed, current") {
-            assert!(!matches!(fault, Fault::None), "the update was not taken back: {settled}");
+            assert!(
+                !matches!(fault, Fault::None),
+                "the update was not taken back: {settled}"
+            );
             self.shop.skep("compose pull app");
             self.correct();
         }
@@ -185,25 +221,56 @@ impl Life {
     fn assert_laws(&self, ledger: &[String]) {
         let read = |service: &str, script: &str| {
             within(PATIENCE, &format!("{service} runs"), || {
-                let output = self.shop.skep(&format!("compose exec -T {service} sh -c '{script}'"));
+                let output = self
+                    .shop
+                    .skep(&format!("compose exec -T {service} sh -c '{script}'"));
                 (output.code == 0).then_some(output.out)
             })
         };
         let rows = read("db", "cat /data/rows");
-        let lost: Vec<_> = ledger.iter().filter(|sale| !rows.lines().any(|row| row == *sale)).collect();
-        assert!(lost.is_empty(), "first law: {} of {} sales are gone: {lost:?}", lost.len(), ledger.len());
+        let lost: Vec<_> = ledger
+            .iter()
+            .filter(|sale| !rows.lines().any(|row| row == *sale))
+            .collect();
+        assert!(
+            lost.is_empty(),
+            "first law: {} of {} sales are gone: {lost:?}",
+            lost.len(),
+            ledger.len()
+        );
         let app = read("app", "echo $VERSION; ls /files");
-        assert!(!app.contains("too-old"), "second law: an older image has started on newer files");
+        assert!(
+            !app.contains("too-old"),
+            "second law: an older image has started on newer files"
+        );
         let running: usize = app.lines().next().unwrap().parse().unwrap();
-        let schemas = rows.lines().filter_map(|row| row.strip_prefix("schema")?.parse::<usize>().ok());
-        assert!(schemas.max() <= Some(running), "second law: version {running} runs on a newer database");
+        let schemas = rows
+            .lines()
+            .filter_map(|row| row.strip_prefix("schema")?.parse::<usize>().ok());
+        assert!(
+            schemas.max() <= Some(running),
+            "second law: version {running} runs on a newer database"
+        );
     }
 }
 
 fn generate(random: &mut Random) -> (Step, Fault) {
-    let image = Image { migrates: random.below(2) == 0, crashes: random.below(2) == 0 };
-    let steps = [Step::Update(image), Step::Update(image), Step::Update(image), Step::Pin(image), Step::Replicate, Step::AddBoard];
-    (random.pick(&steps), random.pick(&[Fault::None, Fault::None, Fault::AgentDies, Fault::PowerCut]))
+    let image = Image {
+        migrates: random.below(2) == 0,
+        crashes: random.below(2) == 0,
+    };
+    let steps = [
+        Step::Update(image),
+        Step::Update(image),
+        Step::Update(image),
+        Step::Pin(image),
+        Step::Replicate,
+        Step::AddBoard,
+    ];
+    (
+        random.pick(&steps),
+        random.pick(&[Fault::None, Fault::None, Fault::AgentDies, Fault::PowerCut]),
+    )
 }
 
 fn live(seed: usize, steps: &[(Step, Fault)]) {
@@ -237,15 +304,23 @@ fn live(seed: usize, steps: &[(Step, Fault)]) {
         outcome
     });
     if let Err(panic) = outcome {
-        let shown = life.shop.run("exec 2>&1; set +e; skep status; skep compose history; skep stack ps --no-trunc shop");
-        println!("seed {seed} has failed, and the fleet shows:\n{}", shown.out);
+        let shown = life.shop.run(
+            "exec 2>&1; set +e; skep status; skep compose history; skep stack ps --no-trunc shop",
+        );
+        println!(
+            "seed {seed} has failed, and the fleet shows:\n{}",
+            shown.out
+        );
         resume_unwind(panic);
     }
 }
 
 #[test]
 fn a_return_from_a_pinned_version_starts_no_older_image() {
-    let migrating = Image { migrates: true, crashes: false };
+    let migrating = Image {
+        migrates: true,
+        crashes: false,
+    };
     live(0, &[(Step::Pin(migrating), Fault::None)]);
 }
 
@@ -257,12 +332,20 @@ fn six_lives() {
     let count = env::var("SKEP_LIVES").map_or(6, |count| count.parse().unwrap());
     let failed: Vec<usize> = thread::scope(|scope| {
         let start = |seed: usize| {
-            let mut random = Random { state: !(seed as u64) };
+            let mut random = Random {
+                state: !(seed as u64),
+            };
             let steps: Vec<_> = (0..6).map(|_| generate(&mut random)).collect();
             (seed, scope.spawn(move || live(seed, &steps)))
         };
         let lives: Vec<_> = (first..first + count).map(start).collect();
-        lives.into_iter().filter_map(|(seed, life)| life.join().err().map(|_| seed)).collect()
+        lives
+            .into_iter()
+            .filter_map(|(seed, life)| life.join().err().map(|_| seed))
+            .collect()
     });
-    assert!(failed.is_empty(), "the lives with the seeds {failed:?} failed");
+    assert!(
+        failed.is_empty(),
+        "the lives with the seeds {failed:?} failed"
+    );
 }

@@ -33,13 +33,14 @@ impl Publisher {
 
     /// `prepare` changes each board while it is off.
     fn start_with(managers: usize, base: &str, prepare: fn(&mut Node)) -> Self {
-let mut publisher = Self::prepare(managers, prepare);
-publisher.open_registry(managers, base);
-publisher
-}
+        let mut publisher = Self::prepare(managers, prepare);
+        publisher.open_registry(managers, base);
+        publisher
+    }
 
-/// The first board founds the fleet, and the others have not joined it.
-fn prepare(count: usize, prepare: fn(&mut Node)) -> Self { let mut boards = Cluster::unjoined(count);
+    /// The first board founds the fleet, and the others have not joined it.
+    fn prepare(count: usize, prepare: fn(&mut Node)) -> Self {
+        let mut boards = Cluster::unjoined(count);
         let laptop = Laptop::new(boards[0].lan());
         let host = format!("{}:5000", laptop.node.address());
         for number in 0..count {
@@ -49,30 +50,38 @@ fn prepare(count: usize, prepare: fn(&mut Node)) -> Self { let mut boards = Clus
             boards[number].power_on();
         }
         boards.init();
-        
+
         laptop.add_key(&boards[0], "admin");
         fs::create_dir_all(laptop.path("shop")).unwrap();
         fs::write(laptop.path("users"), HTPASSWD).unwrap();
-        Self { webhook: Receiver::start(boards[0].lan()),
+        Self {
+            webhook: Receiver::start(boards[0].lan()),
             image: format!("{host}/shop/app:latest"),
             boards,
             laptop,
-            registry: None, }
-}
+            registry: None,
+        }
+    }
 
-/// Joins the other managers, and logs in to the registry.
-fn open_registry(&mut self, managers: usize, base: &str) {
-for number in 1..managers { self.boards.join(number, "manager").ok(); }
-let host = self.image.split('/').next().unwrap().to_owned();
-self.start_registry();
+    /// Joins the other managers, and logs in to the registry.
+    fn open_registry(&mut self, managers: usize, base: &str) {
+        for number in 1..managers {
+            self.boards.join(number, "manager").ok();
+        }
+        let host = self.image.split('/').next().unwrap().to_owned();
+        self.start_registry();
         self.wait_for("node ls --format {{.ManagerStatus}}", |listed| {
             listed.matches("Reachable").count() == managers - 1 && listed.contains("Leader")
         });
         let base = sample(base);
-        self.run(&format!("skep swarm update --alert-webhook http://10.77.0.1:9000/hook
+        self.run(&format!(
+            "skep swarm update --alert-webhook http://10.77.0.1:9000/hook
              echo {PASSWORD} | skep login -u ann --password-stdin {host}
              skopeo copy -q docker-archive:{} oci:../layout:base",
-                base.display())).ok(); }
+            base.display()
+        ))
+        .ok();
+    }
 
     fn start_registry(&mut self) {
         let config = self.laptop.path("registry.yml");
@@ -93,9 +102,11 @@ self.start_registry();
     }
 
     /// Gives the tag an image that runs this script, and that has its version in a variable.
-    fn publish(&self, version: &str, script: &str) { self.publish_as(&self.image, version, script); }
+    fn publish(&self, version: &str, script: &str) {
+        self.publish_as(&self.image, version, script);
+    }
 
-fn publish_as(&self, image: &str, version: &str, script: &str) {
+    fn publish_as(&self, image: &str, version: &str, script: &str) {
         fs::write(self.laptop.path("script"), script).unwrap();
         self.run(&format!(
             "umoci config --image ../layout:base --tag next --config.env VERSION={version} \

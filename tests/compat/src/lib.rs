@@ -63,7 +63,7 @@ pub fn json<T: Serialize + DeserializeOwned>(name: &str) {
     json_without::<T>(name, &[]);
 }
 
-/// Like [`json`], but fields with the `retired` names may be gone. The caller says why nothing is lost.
+/// Like [`json`], but fields with the `retired` names may be gone. The caller explains why nothing is lost.
 #[track_caller]
 pub fn json_without<T: Serialize + DeserializeOwned>(name: &str, retired: &[&str]) {
     let file = format!("format1/{name}.jsonl");

@@ -14,7 +14,7 @@ use skep_model::takeover::Takeover;
 use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(200);
-/// How long the new leader may take to hear its own node's report.
+/// How long the new leader may take to receive its own node's report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// `confirm` gets the plan before anything changes.
@@ -58,7 +58,7 @@ fn promote(client: &Client, takeover: &Takeover, name: &str) -> CliResult {
                 .is_some();
         Ok::<_, Exit>(is_ready.then_some(is_promoted))
     })?;
-    // If the time is up, the promotion itself says why.
+    // If the time is up, the promotion itself gives the reason.
     if is_promoted.or_fail(String::new).unwrap_or(false) {
         return Ok(());
     }

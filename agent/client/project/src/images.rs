@@ -26,8 +26,8 @@ pub trait Fleet {
     fn node_platforms(&self) -> &[Platform];
     /// Returns the digest with which the project runs an image of its files.
     fn running(&self, image: &str) -> Option<Digest>;
-/// Returns true if the project runs an image of this one's repository, under any tag.
-fn runs_repository_of(&self, image: &str) -> bool;
+    /// Returns true if the project runs an image of this one's repository, under any tag.
+    fn runs_repository_of(&self, image: &str) -> bool;
     /// Returns what these names mean in the swarm, for those that were ever loaded.
     fn latest_loads(&self, images: &[&String]) -> CliResult<BTreeMap<String, LatestLoad>>;
     /// It may lack some of the images that the project runs.
@@ -339,10 +339,12 @@ impl Chooser<'_> {
         }
         let is_updated = self.loads.get(image).is_some_and(|load| load.is_update);
         // The owner returns from a pinned version to a tag that the fleet follows. Its last image may be older.
-let is_unpinned = self.is_watched(image) && self.fleet.running(image).is_none() && self.fleet.runs_repository_of(image);
-match held {
-_ if is_unpinned && pull != PullPolicy::Never => self.pull(image),
-// Docker's image may be from before the update, and must not meet the data from after it.
+        let is_unpinned = self.is_watched(image)
+            && self.fleet.running(image).is_none()
+            && self.fleet.runs_repository_of(image);
+        match held {
+            _ if is_unpinned && pull != PullPolicy::Never => self.pull(image),
+            // Docker's image may be from before the update, and must not meet the data from after it.
             None if is_updated && pull != PullPolicy::Never => self.pull(image),
             Some(digest) => self.held_or_built_by_hand(image, variants, digest, pull),
             None if !variants.is_empty() => self.of_docker(image, variants),

@@ -92,9 +92,11 @@ impl Fleet for Sites {
         &self.platforms
     }
 
-    fn runs_repository_of(&self, _image: &str) -> bool { false }
+    fn runs_repository_of(&self, _image: &str) -> bool {
+        false
+    }
 
-fn running(&self, _image: &str) -> Option<Digest> {
+    fn running(&self, _image: &str) -> Option<Digest> {
         None
     }
 

@@ -49,6 +49,6 @@ pub enum Finish {
     /// It only fails if it could not put them in place.
     Check,
     Exchange,
-    /// It keeps the replaced files under other names, also if the session does not ask for that.
+    /// It keeps the replaced files under other names, also if the session does not require that.
     ExchangeAndKeep,
 }

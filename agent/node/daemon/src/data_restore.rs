@@ -64,7 +64,7 @@ async fn expire(staging: RestoreStaging, mut expired: Vec<StagedSession>) {
         let before = std::mem::take(&mut idle_hours);
         let own = staging.clone();
         let mut sessions = unblock(move || own.sessions()).await;
-        // The leader's record says how long a point stays.
+        // The leader's record decides how long a point stays.
         sessions.retain(|session| !session.is_point);
         for session in sessions {
             let hours = before.get(&session).map_or(0, |hours| hours + 1);

@@ -1,4 +1,4 @@
-//! Sums up the names and the contents of some trees, to tell later whether they have changed. Calls block.
+//! Hashes the names and the contents of some trees, to detect later whether they have changed. Calls block.
 //!
 //! A small file counts by its bytes, so a program may write it again as it was. A larger one counts by
 //! its size, its inode and the time of its last write. Owners and modes do not count, because many

@@ -93,8 +93,8 @@ pub struct BackupAge {
     /// The services' data that the last backup lacks, each as `TITLE` or `TITLE on HOST`.
     pub unsaved: BTreeSet<String>,
     pub log: BackupLog,
-/// The fleet makes a backup each night.
-pub is_scheduled: bool,
+    /// The fleet makes a backup each night.
+    pub is_scheduled: bool,
 }
 
 /// The named volumes of a swarm.

@@ -1,6 +1,6 @@
 //! The names that skep gives to files which it takes out of a volume or a path.
 //!
-//! Invariant: only this file reads such a name. A node has no other record of it, and may have no leader to ask.
+//! Invariant: only this file reads such a name. A node has no other record of it, and may have no leader.
 
 use super::PROJECT_DRIVER;
 use crate::ID_LEN;

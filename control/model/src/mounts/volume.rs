@@ -3,7 +3,7 @@
 
 use crate::*;
 
-/// Service label that says whether the service is sticky. Without it, one with data is.
+/// Service label that sets whether the service is sticky. Without it, one with data is.
 pub const STICKY_LABEL: &str = "skep.sticky";
 
 /// Returns true if a service with these labels is sticky: a replacement task goes to the same node

@@ -39,6 +39,7 @@ mod compat {
         // The record of a restore has its progress and its outcome now.
         skep_compat::json_without::<super::PointPolicy>("volume-points", &["last_restore"]);
         skep_compat::json::<super::PointOrder>("point-order");
+        skep_compat::json::<super::LocalPoint>("local-point");
         skep_compat::json::<super::Promotion>("volume-promotion");
         skep_compat::json::<super::Adoption>("volume-adoption");
         skep_compat::json_without::<super::StorageNotes>("storage-notes", &["has_exchanged"]);

@@ -192,7 +192,7 @@ pub struct PointOrder {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub precedes_restore: bool,
     #[serde(flatten)]
-pub older_restore: OlderRestore,
+    pub older_restore: OlderRestore,
 }
 
 /// What an order has if 0.5.0 has begun a restore with it. The leader makes a restore of that.
@@ -218,9 +218,11 @@ impl PointOrder {
         session_name(self.id)
     }
 
-    pub fn is_older_restore(&self) -> bool { !self.older_restore.sources.is_empty() }
+    pub fn is_older_restore(&self) -> bool {
+        !self.older_restore.sources.is_empty()
+    }
 
-/// Says what the order waits for.
+    /// Says what the order waits for.
     pub fn describe(&self) -> String {
         let local = self.places.values().flatten().map(SavedVolume::title);
         let titles: Vec<&str> = self

@@ -31,7 +31,7 @@ pub enum StackRequest {
 }
 
 impl StackRequest {
-    /// Returns true if the leader is only to say what it would change.
+    /// Returns true if the leader is only to report what it would change.
     pub fn is_dry_run(&self) -> bool {
         match self {
             Self::Deploy(deploy) => deploy.options.dry_run,

@@ -23,7 +23,7 @@ pub struct ProjectUpdates {
     /// By the image's name.
     pub images: BTreeMap<String, WatchedImage>,
     pub latest: Option<Update>,
-    /// It lasts until the leader has told the isolated tasks to stop, whatever has ended the update.
+    /// It lasts until the leader has stopped the isolated tasks, whatever has ended the update.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub isolation: Option<Isolation>,
     /// An image that had worked has failed in isolation, so no later update isolates the project.

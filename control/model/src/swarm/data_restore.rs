@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 const BUSY_MS_MAX: u64 = 600_000;
 /// How long a node that is to fetch a point may be away, in ms.
 const STAGING_MS_MAX: u64 = 60_000;
-/// How long a node may refuse its part. A new leader may ask before it knows which tasks still run.
+/// How long a node may refuse its part. A new leader may check before it knows which tasks still run.
 const REFUSED_MS_MAX: u64 = 5_000;
 /// How long the services wait for the leader to hear of their volumes, in ms.
 const REPORT_MS_MAX: u64 = 15_000;
@@ -134,7 +134,7 @@ pub struct DataRestore {
     /// The point that has the replaced files of the replicated volumes, or is to get them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub point: Option<PointLabel>,
-    /// The replaced files stay under another name, whatever the nodes were told with their data.
+    /// The replaced files stay under another name, also if the nodes' sessions do not require that.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_files: bool,
     /// In a restore that 0.5.0 has begun: the services whose specs it has stopped.

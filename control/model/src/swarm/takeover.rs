@@ -3,7 +3,7 @@
 use crate::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// What a takeover by one manager would do. That manager tells it without a leader.
+/// What a takeover by one manager would do. That manager computes it without a leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Takeover {

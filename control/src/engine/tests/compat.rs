@@ -3,8 +3,8 @@
 use super::*;
 use crate::engine::log_version::decode_entry;
 use crate::state::VERSION;
-use crate::state::records::{KINDS, Record};
 use crate::state::datasets::conversion::{self, OlderIdentities, OlderMounts};
+use crate::state::records::{KINDS, Record};
 use serde_json::json;
 use skep_model::replication::{
     Adoption, FailoverLog, PointOrder, PointPolicy, Promotion, ReleaseLog, ReplicatedVolume,

@@ -1,4 +1,4 @@
-//! Automatic updates on a leader whose registry and disks are stand-ins. An image's digest says
+//! Automatic updates on a leader whose registry and disks are stand-ins. An image's digest determines
 //! what its container does.
 
 use super::verdicts::Containers;

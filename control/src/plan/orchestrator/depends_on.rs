@@ -66,7 +66,7 @@ pub(super) fn new_spec_wait_reason(input: PlanInput<'_>, service: &Service) -> O
         {
             return false;
         }
-        // Its owner has said that the older version can use the data, however far the step has got.
+        // Its owner has declared that the older version can use the data, however far the step has got.
         if is_rollback
             && condition == Condition::Completed
             && has_failed(input, other)
@@ -84,7 +84,7 @@ pub(super) fn new_spec_wait_reason(input: PlanInput<'_>, service: &Service) -> O
 }
 
 /// Returns true if the service has been rolled back from its project's current revision, because that
-/// revision says that its versions fit either data.
+/// revision declares that its versions fit either data.
 fn has_returned_alone(state: &State, service: &Service) -> bool {
     let released = service.spec.labels.get(STACK_LABEL).and_then(|stack| {
         let history: StackHistory = state.record(stack)?;

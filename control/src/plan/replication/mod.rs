@@ -206,7 +206,7 @@ pub(super) fn review(
     if changes.is_empty() {
         changes = orders::advance(input, timers);
         changes.extend(restores::end_holds(input.state));
-changes.extend(restores::take_over_older(input, random));
+        changes.extend(restores::take_over_older(input, random));
         changes.extend(local_points::expire(input, timers));
         changes.extend(adoption::review(input, random));
         changes.extend(later_writes::review(input, timers));

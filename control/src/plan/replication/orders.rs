@@ -64,7 +64,6 @@ pub(in crate::plan) fn wait_reason(state: &State, task: &Assignment) -> Option<S
     })
 }
 
-
 /// How far the nodes have come in the present stage of an order.
 struct Progress {
     is_complete: bool,

@@ -36,7 +36,7 @@ pub(crate) fn check_release(
     if released.is_empty() {
         return Ok(());
     }
-    // Nobody could free space for a site or a restore, which go on without a point.
+    // No operator could free space for a site or a restore, which go on without a point.
     if !deploy.options.is_stored() && !deploy.services.iter().any(does_without_points) {
         let lacking = lacking_point(input, stack, is_disk_low).map(|reason| {
             format!("{reason}. Mend that and deploy again, or deploy without restore points: set keep to 0")
@@ -105,7 +105,7 @@ fn obstacle(input: PlanInput<'_>, group: &Group<'_>, is_disk_low: bool) -> Optio
     let record = group.first();
     let policy: PointPolicy = input.state.record(group.name()).unwrap_or_default();
     // A volume whose copy has failed has no primary to take a point of, and a deploy must be able to
-    // mend that.
+    // repair that.
     let has_failed = input
         .state
         .record::<Adoption>(group.name())

@@ -1,14 +1,16 @@
 //! Checks a request to return data to restore points, and ends the holds of restores.
 
-use skep_model::stack::StackHistory;
 use super::*;
 use crate::volumes::hold::Hold;
 use skep_model::backup::SavedVolume;
 use skep_model::data_restore::{DataRestore, RestorePart, RestoreStage};
 use skep_model::error::ApiError;
-use skep_model::replication::{LocalPoint, OrderStage, PointLabel, PointSource, RestoreRequest, session_name};
+use skep_model::replication::{
+    LocalPoint, OrderStage, PointLabel, PointSource, RestoreRequest, session_name,
+};
+use skep_model::stack::StackHistory;
 
-/// Returns the restore that a request asks for.
+/// Returns the restore for a request.
 pub(crate) fn restore_of_points(
     input: PlanInput<'_>,
     random: &mut Random,
@@ -106,30 +108,52 @@ fn local_point(state: &State, title: &str, source: &PointSource) -> Option<Local
 pub(super) fn take_over_older(input: PlanInput<'_>, random: &mut Random) -> Vec<Change> {
     let state = input.state;
     let mut changes = Vec::new();
-    let is_free = || state.record::<DataRestore>("").is_none_or(|restore| !restore.is_open());
-    for (key, mut order) in state.records::<PointOrder>().filter(|(_, order)| order.is_older_restore()) {
+    let is_free = || {
+        state
+            .record::<DataRestore>("")
+            .is_none_or(|restore| !restore.is_open())
+    };
+    for (key, mut order) in state
+        .records::<PointOrder>()
+        .filter(|(_, order)| order.is_older_restore())
+    {
         let older = &mut order.older_restore;
         let is_undecided = |stack: &String| {
             let history = state.record::<StackHistory>(stack);
-            history.is_some_and(|history| history.rollout.since < state.record_version::<PointOrder>(key))
+            history.is_some_and(|history| {
+                history.rollout.since < state.record_version::<PointOrder>(key)
+            })
         };
-        let is_finished = older.failure.is_none() && !older.exchanged.is_empty() && !older.is_rollback_due;
+        let is_finished =
+            older.failure.is_none() && !older.exchanged.is_empty() && !older.is_rollback_due;
         if is_finished || !order.stacks.iter().all(is_undecided) {
             changes.extend(state.remove_record::<PointOrder>(key));
             continue;
         }
         let request = RestoreRequest {
             sources: older.sources.clone(),
-            rollback: order.label.release.clone().filter(|_| older.is_rollback_due),
+            rollback: order
+                .label
+                .release
+                .clone()
+                .filter(|_| older.is_rollback_due),
             keeps_files: older.keeps_files,
         };
         // The nodes of its points may have yet to report to this leader.
-        if older.failure.is_none() && is_free() && let Ok(restore) = restore_of_points(input, random, &request) {
+        if older.failure.is_none()
+            && is_free()
+            && let Ok(restore) = restore_of_points(input, random, &request)
+        {
             changes.extend(state.put_record("", &restore).ok().flatten());
             // Some files may be exchanged, so the order holds the tasks back until the stack has its next rollout.
             older.failure = Some("an upgrade has interrupted it".to_owned());
-            let may_have_exchanged = order.stage == OrderStage::Applying && !order.stacks.is_empty();
-            let kept = state.put_record(key, &order).ok().flatten().filter(|_| may_have_exchanged);
+            let may_have_exchanged =
+                order.stage == OrderStage::Applying && !order.stacks.is_empty();
+            let kept = state
+                .put_record(key, &order)
+                .ok()
+                .flatten()
+                .filter(|_| may_have_exchanged);
             changes.extend(kept.or_else(|| state.remove_record::<PointOrder>(key)));
             break;
         }

@@ -181,7 +181,7 @@ pub(crate) fn finish(state: &State) -> Result<Vec<Change>, ApiError> {
 mod compat {
     #[test]
     fn reads_format_1() {
-        // That count told when a forced update had accepted the data, which a request does now.
+        // That count showed when a forced update had accepted the data, which a request does now.
         skep_compat::json_without::<super::OlderIdentities>("known-data", &["forced_updates"]);
         skep_compat::json::<super::OlderMounts>("service-data");
     }

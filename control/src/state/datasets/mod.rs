@@ -3,7 +3,10 @@
 pub(crate) mod conversion;
 mod record;
 
-pub(crate) use record::{DataMount, Dataset, Separation, Standing, User, VolumeCopy, is_kept_volume_at, kept_mount, title_of};
+pub(crate) use record::{
+    DataMount, Dataset, Separation, Standing, User, VolumeCopy, is_kept_volume_at, kept_mount,
+    title_of,
+};
 
 use super::records::{DATASET, KNOWN_DATA, REPLICATED_VOLUME, SERVICE_DATA};
 use super::*;

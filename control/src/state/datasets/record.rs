@@ -261,5 +261,6 @@ mod compat {
     #[test]
     fn reads_format_1() {
         skep_compat::json::<super::Dataset>("local-volume");
+        skep_compat::json::<super::Dataset>("dataset");
     }
 }

@@ -45,7 +45,11 @@ fn report(findings: &mut Findings, age: &BackupAge) {
         text += ": services keep data in volumes";
     }
     if is_due || age.seconds.is_none() {
-        text += if age.is_scheduled { ": run `skep backup schedule --now`" } else { ": run `skep backup schedule DEST` or `skep backup create`" };
+        text += if age.is_scheduled {
+            ": run `skep backup schedule --now`"
+        } else {
+            ": run `skep backup schedule DEST` or `skep backup create`"
+        };
     }
     let severity = if is_due {
         Severity::Warning
@@ -60,13 +64,23 @@ mod tests {
     use super::*;
 
     #[test]
-fn a_fleet_with_a_schedule_is_not_told_to_set_one() {
-    let mut findings = Findings::default();
-    report(&mut findings, &BackupAge { is_scheduled: true, ..BackupAge::default() });
-    assert!(findings.rows().contains("schedule --now"), "{}", findings.rows());
-}
+    fn a_fleet_with_a_schedule_is_not_told_to_set_one() {
+        let mut findings = Findings::default();
+        report(
+            &mut findings,
+            &BackupAge {
+                is_scheduled: true,
+                ..BackupAge::default()
+            },
+        );
+        assert!(
+            findings.rows().contains("schedule --now"),
+            "{}",
+            findings.rows()
+        );
+    }
 
-#[test]
+    #[test]
     fn an_old_backup_and_volumes_without_one_are_warnings() {
         let old = Some(AGE_SECONDS_MAX + 1);
         for (seconds, volumes_seconds, needs_volumes, start) in [

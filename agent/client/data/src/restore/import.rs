@@ -87,7 +87,7 @@ impl<'a> Import<'a> {
 
     fn put_in_place(&self, mut transfer: Transfer<'_>) -> CliResult {
         if transfer.finish_if_unused()? {
-            // A client that cannot ask a leader cannot deploy either, so it has nothing to wait for.
+            // A client that cannot reach a leader cannot deploy either, so it has nothing to wait for.
             let _ = wait_for_report(self.client, self.name, self.holder);
             return Ok(());
         }

@@ -1,6 +1,5 @@
 //! Finds out what the swarm of a deploy can run, and what it already has.
 
-use skep_model::origin::repository;
 use crate::look::go_on_without;
 use crate::sources::node::{NodeSource, not_found_to_none};
 use crate::swarm::{explain_docker, found_swarm, nodes, services};
@@ -10,6 +9,7 @@ use skep_console::notices;
 use skep_console::slow_note::SlowNote;
 use skep_images::bundle::{ImageVariant, Recipient, Source, variants};
 use skep_images::{Descriptor, Digest, Error, Kind, Platform, Reference, Result};
+use skep_model::origin::repository;
 use skep_model::{ServiceSpec, is_one_off};
 use skep_project::Project;
 use skep_project::images::{Fleet, Release};
@@ -214,12 +214,15 @@ impl Fleet for Target {
     }
 
     fn runs_repository_of(&self, image: &str) -> bool {
-    let wanted = image_in_spec(image);
-    let mut images = self.services.iter().map(|service| &service.spec.task_template.container_spec.image);
-    images.any(|running| repository(running) == repository(&wanted))
-}
+        let wanted = image_in_spec(image);
+        let mut images = self
+            .services
+            .iter()
+            .map(|service| &service.spec.task_template.container_spec.image);
+        images.any(|running| repository(running) == repository(&wanted))
+    }
 
-fn latest_loads(&self, images: &[&String]) -> CliResult<BTreeMap<String, LatestLoad>> {
+    fn latest_loads(&self, images: &[&String]) -> CliResult<BTreeMap<String, LatestLoad>> {
         let loads = self.client.latest_loads(images)?;
         Ok(loads
             .into_iter()

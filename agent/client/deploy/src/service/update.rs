@@ -81,7 +81,7 @@ pub fn start(client: &Client, name: &str) -> CliResult {
     }
 }
 
-/// Lets a service start on the data that is there now, and says what that gives up. Returns false if it
+/// Lets a service start on the data that is there now, and prints what that gives up. Returns false if it
 /// has waited for none.
 pub fn accept_data(client: &Client, name: &str) -> CliResult<bool> {
     let sentences = client.accept_data(name)?;

@@ -1,6 +1,5 @@
 //! The routes that record a backup, and show how old the last one is.
 
-use skep_model::nightly::NightlyBackup;
 use super::read_state;
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
@@ -11,6 +10,7 @@ use skep_control::engine::Request;
 use skep_control::view::VolumeLocation;
 use skep_model::WallTime;
 use skep_model::backup::{CompleteBackup, LastBackup};
+use skep_model::nightly::NightlyBackup;
 use skep_types::backup::{BackupAge, LATEST_PATH};
 
 pub(super) fn routes<B: SwarmRequests>(router: &mut Router<B>) {
@@ -36,7 +36,10 @@ async fn show<B: SwarmView>(call: Call<B>) -> Result<Reply> {
             needs_volumes: locations.any(is_needed)
                 || paths.any(|place| place.is_in_use && !place.is_excluded),
             unsaved: view.unsaved_data(),
-is_scheduled: view.state().record::<NightlyBackup>("").is_some_and(|nightly| nightly.schedule.is_some()),
+            is_scheduled: view
+                .state()
+                .record::<NightlyBackup>("")
+                .is_some_and(|nightly| nightly.schedule.is_some()),
             log: view.state().record("").unwrap_or_default(),
         })
     });

@@ -191,7 +191,7 @@ async fn without_primary<B: Backend>(node: &B, part: &RestorePart) -> Result<Vec
     .await
 }
 
-/// Makes the part's node the primary of a volume that has none. Without a replica, the volume is made anew.
+/// Makes the part's node the primary of a volume that has none. Without a replica, the volume is created again.
 async fn replace_primary<B: Backend>(node: &B, part: &RestorePart, name: String) -> Result<()> {
     let shown = node
         .change_volume(VolumeRequest::Show {

@@ -72,7 +72,7 @@ struct Orders {
     /// Never stored: only a living leader waits for a point.
     #[serde(skip)]
     points: BTreeMap<String, PointOrder>,
-    /// The sessions of the local points that the leader has. `None` until this node has heard from it.
+    /// The sessions of the local points that the leader has. `None` until this node has received them.
     #[serde(skip)]
     local_points: Option<BTreeSet<String>>,
 }
@@ -147,7 +147,7 @@ struct Table {
     /// Since when writes to the disk have hung.
     hung_since: Option<Synced>,
     point_orders: point_orders::Runs,
-    /// The local points that this node has last been told to keep.
+    /// The local points that this node has kept at its last check.
     kept_points: Option<BTreeSet<String>>,
     /// The sessions whose points this node is fetching, each with its result once it has one.
     fetches: BTreeMap<String, Option<Result<()>>>,

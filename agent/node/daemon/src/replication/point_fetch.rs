@@ -5,7 +5,7 @@ use skep_model::backup::SavedVolume;
 use skep_model::replication::PointSource;
 use skep_types::backup::Replacement;
 
-/// How long one request waits for the points. The leader then asks again.
+/// How long one request waits for the points. The leader then repeats it.
 const REQUEST_WAIT: Duration = Duration::from_secs(10);
 
 impl Replication {

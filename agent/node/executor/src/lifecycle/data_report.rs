@@ -80,7 +80,7 @@ impl Executor {
         }
     }
 
-    /// Tells the engine of each change of the report. Never returns, and only one task may call it.
+    /// Sends each change of the report to the engine. Never returns, and only one task may call it.
     pub async fn report_data(&self) {
         loop {
             self.inner.mounts.volumes.identities.changed().await;

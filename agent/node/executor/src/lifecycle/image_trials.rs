@@ -5,7 +5,7 @@
 //! It ends at the first change.
 //!
 //! Invariant: the report calls data unchanged only if this agent has read all of it, both before the
-//! image first ran and afterwards. What it cannot tell counts as changed.
+//! image first ran and afterwards. What it cannot compare counts as changed.
 
 use super::Executor;
 use super::data_report::{StartOrder, titles};
@@ -115,7 +115,7 @@ impl Executor {
             return;
         }
         current.iter().for_each(|trial| self.end_trial(trial));
-        // The writes of a container that still runs could not be told from the new one's.
+        // The writes of a container that still runs could not be distinguished from the new one's.
 
         let Some(earlier) = earlier
             .filter(|earlier| !earlier.is_running && earlier.record.image_id != record.image_id)
@@ -150,7 +150,7 @@ impl Executor {
         spawn(self.clone().follow_trial(trial)).detach();
     }
 
-    /// A container that runs can change its data at any time, and tells nobody.
+    /// A container that runs can change its data at any time, without any event.
     async fn follow_trial(self, trial: Arc<Trial>) {
         let mut pause = Duration::from_millis(500);
         for _ in 0..LOOKS_MAX {

@@ -350,11 +350,6 @@ mod compat {
             "POST /skep/v1/volumes/*/import",
         ];
         let router = crate::router::<super::Stub>();
-        skep_compat::names(
-            "routes",
-            router
-                .patterns()
-                .chain(retired.map(String::from)),
-        );
+        skep_compat::names("routes", router.patterns().chain(retired.map(String::from)));
     }
 }

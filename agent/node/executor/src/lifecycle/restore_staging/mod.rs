@@ -202,7 +202,7 @@ impl RestoreStaging {
         )))
     }
 
-    /// `awaits_primary` says that the leader has yet to give a replicated volume to this node.
+    /// With `awaits_primary`, the leader has yet to give a replicated volume to this node.
     fn check(&self, saved: &SavedVolume, may_have_files: bool, awaits_primary: bool) -> Result<()> {
         let volumes = self.volumes();
         self.check_disk(saved)?;
