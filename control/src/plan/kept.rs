@@ -19,7 +19,7 @@ pub(crate) struct KeptServices {
     pub(crate) target: u64,
     /// The steps that have started, and that the target lacks or has with another task.
     steps: BTreeSet<String>,
-    /// The services whose new images have changed their data, or may have.
+    /// The services whose new images have changed their data, or may have, or that have written to another source.
     writers: BTreeSet<String>,
     /// Those steps, what they depend on and what depends on them, and those writers with all services
     /// whose older images would meet their data. A service that only the target has stays removed.
@@ -124,7 +124,7 @@ impl KeptServices {
     pub(crate) fn describe(&self) -> String {
         let cause = if self.steps.is_empty() {
             format!(
-                "the new image of {} has changed the data, or may have",
+                "the new version of {} has changed the data, or may have",
                 self.list(&self.writers)
             )
         } else {

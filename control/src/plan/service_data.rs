@@ -81,8 +81,18 @@ fn succeed(state: &State, labels: &Labels, earlier: Mounts, mut current: Mounts)
     current
         .iter_mut()
         .for_each(|(_, mount)| mount.since = since);
-    if current.len() != was_current().count() || !was_current().all(|mount| current.contains(mount))
-    {
+    // Another image moves no data.
+    let stays = |(title, before): &(String, DataMount)| {
+        current.iter().any(|(own, after)| {
+            own == title
+                && *after
+                    == DataMount {
+                        image: after.image.clone(),
+                        ..before.clone()
+                    }
+        })
+    };
+    if current.len() != was_current().count() || !was_current().all(stays) {
         current
             .iter_mut()
             .for_each(|(_, mount)| mount.since = state.version());

@@ -209,10 +209,10 @@ fn compare(old: &ServiceSpec, new: &ServiceSpec, facts: &Facts<'_>) -> Result<Ve
             }
             return Err(format!(
                 "{target} has its data in {data}, and would start on the older data of {next} instead: \
-                 to keep the present data, remove that volume with `{removal}`, and deploy again; \
-                 to return to the older data, give the service the label {LEAVE_DATA_LABEL}={target} in \
-                 deploy.labels. If you have restored a backup since, that volume has the only copy of the \
-                 later writes: first save it with `skep volume export {volume} -o {volume}.tar`",
+                 to keep the present data, save that volume with `skep volume export {volume} -o {volume}.tar`, \
+                 because after a rollback or a restore it has the only copy of some writes, then remove it with \
+                 `{removal}`, and deploy again; to return to its data, give the service the label \
+                 {LEAVE_DATA_LABEL}={target} in deploy.labels",
                 volume = after.source
             ));
         }

@@ -6,6 +6,7 @@
 use super::*;
 use crate::plan::fits_either_data;
 use crate::request::mount_sources::mounts;
+use crate::volumes::data::ServiceData;
 use crate::volumes::data::has_data;
 use crate::volumes::known::titles;
 use skep_model::data_report::{ImageChange, data_title};
@@ -28,6 +29,13 @@ pub(super) fn judge(
     rollout.unchanged_data.clear();
     for service in state.revision_services(stack) {
         let name = &service.spec.name;
+        if earlier
+            .service(name)
+            .is_some_and(|old| has_left_data_of(state, old))
+        {
+            rollout.changed_data.insert(name.clone());
+            continue;
+        }
         let old_image = earlier
             .service(name)
             .map(|old| image_of(&old.task_template));
@@ -92,6 +100,19 @@ fn newer_runs<'a>(
     // During a rolling update, a slot may get the old image again after another has got the new one.
     newer.retain(|run| Some(run.task.born) > last_old || run.task.revision == service.revision);
     newer
+}
+
+/// Returns true if the service has started on another source at a target with data. A return to the `old` one
+/// would take from it what it has written since.
+fn has_left_data_of(state: &State, old: &ServiceSpec) -> bool {
+    let current = ServiceData::of(state, &old.name).unwrap_or_default();
+    mounts(old)
+        .iter()
+        .filter(|before| holds_data(before))
+        .any(|before| {
+            let mut all = current.mounts.iter();
+            all.any(|after| after.target == before.target && after.source != before.source)
+        })
 }
 
 /// Returns false only if the task is known never to have had a process.

@@ -44,7 +44,7 @@ fn removed_with_data(state: &State, stack: &str) -> ProjectServices {
     for name in state.services_with_data() {
         let data = ServiceData::of_removed(state, name).filter(|data| data.stack == stack);
         if let Some((key, data)) = name.strip_prefix(&prefix).zip(data) {
-            services.add(stack, key, &data.repository);
+            services.add(stack, key, &data.image);
         }
     }
     services

@@ -44,6 +44,14 @@ impl View<'_> {
         data_paths(self.state)
     }
 
+    /// Returns the image with which each service has last started on its data, by the service's name.
+    pub fn images_on_data(&self) -> BTreeMap<String, String> {
+        let pinned = ServiceData::all(self.state).filter(|(_, data)| data.image.contains('@'));
+        pinned
+            .map(|(service, data)| (service.to_owned(), data.image))
+            .collect()
+    }
+
     /// Returns the directories whose data has moved into a project's volume.
     pub fn left_paths(&self) -> Vec<String> {
         let mounts = self

@@ -12,8 +12,8 @@ use std::collections::BTreeSet;
 pub(crate) struct ServiceData {
     /// Empty for a service outside any stack.
     pub(crate) stack: String,
-    /// Without its tag. An image declares volumes that no spec names.
-    pub(crate) repository: String,
+    /// An image declares volumes that no spec names.
+    pub(crate) image: String,
     /// The mounts with data with which its latest task has started.
     pub(crate) mounts: Vec<Mount>,
     /// The targets of its volumes without a name, except those that only its image declares.
@@ -57,7 +57,7 @@ impl ServiceData {
         anonymous_targets.dedup();
         Some(Self {
             stack: latest.stack.clone(),
-            repository: latest.repository.clone(),
+            image: latest.image.clone(),
             mounts: named,
             anonymous_targets,
             nodes: latest.nodes.clone(),
@@ -89,7 +89,7 @@ impl ServiceData {
         let recorded = |mount| DataMount {
             service: service.to_owned(),
             stack: self.stack.clone(),
-            repository: self.repository.clone(),
+            image: self.image.clone(),
             mount,
             nodes: self.nodes.clone(),
             no_backup: self.no_backup.clone(),
@@ -125,7 +125,7 @@ impl ServiceData {
         let label = |name: &str| labels.get(name).cloned().unwrap_or_default();
         Self {
             stack: label(STACK_LABEL),
-            repository: repository(&task.container_spec.image).to_owned(),
+            image: task.container_spec.image.clone(),
             mounts,
             anonymous_targets: anonymous.map(|mount| mount.target.clone()).collect(),
             nodes,
@@ -142,8 +142,8 @@ impl ServiceData {
 
     /// Forgets the mounts with which `successor` has started since, as this service under another name.
     pub(crate) fn hand_over(&mut self, successor: &Self) {
-        let is_same_application =
-            successor.stack == self.stack && successor.repository == self.repository;
+        let is_same_application = successor.stack == self.stack
+            && repository(&successor.image) == repository(&self.image);
         // The same path of another node has other data.
         let has_same_nodes = successor.nodes.is_superset(&self.nodes);
         if is_same_application && has_same_nodes {
@@ -199,7 +199,7 @@ impl ServiceData {
             ..ServiceSpec::default()
         };
         let container = &mut spec.task_template.container_spec;
-        container.image.clone_from(&self.repository);
+        container.image.clone_from(&self.image);
         container.mounts.clone_from(&self.mounts);
         let anonymous = self.anonymous_targets.iter().map(|target| Mount {
             kind: "volume".into(),

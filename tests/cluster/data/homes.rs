@@ -94,6 +94,18 @@ fn a_laptop_uses_the_boards_directories_and_its_edit_arrives_or_is_refused() {
 }
 
 #[test]
+fn a_second_checkout_on_the_board_uses_the_directories_of_the_first() {
+    let mut blog = Blog::open();
+    let first = std::mem::replace(&mut blog.on_board, blog.checkout.clone());
+    blog.at_board("up -d --wait").ok();
+    assert_eq!(
+        blog.in_web("echo cow >/uploads/cow; ls /uploads"),
+        "cat\ncow\ndog"
+    );
+    assert!(first.join("uploads/cow").exists());
+}
+
+#[test]
 fn a_directory_that_was_moved_is_never_packed() {
     let blog = Blog::open();
     blog.at_board("down").ok();

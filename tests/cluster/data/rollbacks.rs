@@ -16,11 +16,41 @@ fn running_image(shop: &Shop) -> String {
 }
 
 #[test]
+fn a_service_that_has_written_to_another_volume_is_not_returned_to_the_stale_one() {
+    let mut shop = Shop::open(1, Place::NamedVolume, false);
+    shop.run("skep volume export shop_data | skep volume import shop_moved -")
+        .ok();
+    shop.project.directory = "moved".into();
+    shop.override_with("services: {till: {command: [sh, -c, 'until [ -e /data/die ]; do sleep 0.1; done; exit 1']}}");
+    shop.deploy().ok();
+    shop.sell(1);
+    shop.try_in_till("touch /data/die");
+    shop.wait_for_text("compose history", "not rolled back: till");
+    shop.override_with("services: {}");
+    shop.deploy().ok();
+    shop.assert_every_sale();
+}
+
+#[test]
+fn a_restore_does_not_start_its_image_unasked_on_the_data_of_another() {
+    let shop = Shop::open(1, Place::NamedVolume, false);
+    shop.skep(skep_tests::shop::BACKUP).ok();
+    shop.release_image(2, "echo 2 >/data/schema", "").ok();
+    shop.skep("compose down").ok();
+    let restore = skep_tests::shop::RESTORE;
+    shop.skep(restore)
+        .fails_with("which another image than the backup's has used");
+    shop.skep(&format!("{restore} --force")).ok();
+    assert_eq!(shop.in_till("ls /data").trim(), "sales");
+}
+
+#[test]
 fn an_image_that_has_migrated_stays_and_one_that_has_only_crashed_goes_back() {
     for place in [Place::NamedVolume, Place::AnonymousVolume, Place::BoundPath] {
         let shop = open(place);
         // It writes a file as it was, and sets a mode, as many entrypoints do.
-        let harmless = "cp /data/sales /tmp; cat /tmp/sales >/data/sales; chmod 700 /data; exit 1";
+        let harmless =
+            "cp /data/sales /tmp; cat /tmp/sales 1<>/data/sales; chmod 700 /data; exit 1";
         let failed = shop.release_image(2, harmless, "");
         failed.fails_with("rolled back to revision");
         assert!(
@@ -31,7 +61,7 @@ fn an_image_that_has_migrated_stays_and_one_that_has_only_crashed_goes_back() {
         shop.assert_every_sale();
 
         let failed = shop.release_image(3, "echo 2 >/data/schema; exit 1", "");
-        failed.fails_with("the new image of till has changed the data");
+        failed.fails_with("the new version of till has changed the data");
         assert_eq!(running_image(&shop), "till:3");
         // An attempt at a correction changes nothing, but the first image would still meet the migration.
         shop.release_image(4, "exit 1", "")

@@ -19,6 +19,7 @@ use skep_project::files::{packable_files, replicates, volume_name};
 use skep_tree::TarReader;
 use std::collections::BTreeSet;
 use std::fs::File;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 /// A mount of a project's directory that stays on its board.
@@ -50,6 +51,27 @@ pub(crate) fn keep(
             home.check_files(client, project, stack)?;
         }
     }
+    Ok(rebind(project, &homes))
+}
+
+/// Like [`keep`], for a project that is deployed on its board, from another checkout than the one with its data.
+pub(crate) fn keep_on_board(client: &Client, project: &mut Project, stack: &str) -> CliResult {
+    if replicates(project) {
+        return Ok(());
+    }
+    let mut homes = find(client, project, stack)?;
+    homes.retain(Home::has_other_entries);
+    if !homes.is_empty() && node_sees(client, &project.dir)? {
+        for home in &homes {
+            home.check_files(client, project, stack)?;
+        }
+        rebind(project, &homes);
+    }
+    Ok(())
+}
+
+/// Returns the paths that the mounts get.
+fn rebind(project: &mut Project, homes: &[Home]) -> BTreeSet<String> {
     let mut paths = BTreeSet::new();
     let services = project.loaded.stack.services.values_mut();
     for mount in services.flat_map(|service| &mut service.volumes.0) {
@@ -82,7 +104,7 @@ pub(crate) fn keep(
         .collect::<BTreeSet<_>>()
         .into_iter()
         .for_each(notices::note);
-    Ok(paths)
+    paths
 }
 
 fn find(client: &Client, project: &Project, stack: &str) -> CliResult<Vec<Home>> {
@@ -101,9 +123,11 @@ fn find(client: &Client, project: &Project, stack: &str) -> CliResult<Vec<Home>>
     if written.is_empty() {
         return Ok(Vec::new());
     }
-    let mut places = if_supported(client.data_places())?
-        .unwrap_or_default()
-        .paths;
+    let mut places = match if_supported(client.data_places()) {
+        // The deploy would found the fleet.
+        Err(_) if client.info()?.swarm.node_id.is_empty() => Vec::new(),
+        places => places?.unwrap_or_default().paths,
+    };
     places.retain(|place| place.stack == stack && place.volume.is_none());
     if places.is_empty() {
         return Ok(Vec::new());
@@ -128,12 +152,35 @@ fn find(client: &Client, project: &Project, stack: &str) -> CliResult<Vec<Home>>
 }
 
 impl Home {
+    /// Returns true if the directory with the data is still on this computer, and the project's own is no copy of it.
+    fn has_other_entries(&self) -> bool {
+        let own = Path::new(&self.mount.source);
+        let is_missing = |name| own.join(name).try_exists().is_ok_and(|exists| !exists);
+        match std::fs::read_dir(&self.place.path) {
+            Ok(entries) => entries.flatten().any(|entry| is_missing(entry.file_name())),
+            // A copy of a database's directory would be as closed to this user.
+            Err(error) => {
+                error.kind() == ErrorKind::PermissionDenied
+                    && (!own.exists() || own.read_dir().is_ok())
+            }
+        }
+    }
+
     /// Fails unless the board has each file that this computer would have sent.
     fn check_files(&self, client: &Client, project: &Project, stack: &str) -> CliResult {
         if self.mount.packs_content().is_ok_and(|packs| !packs) {
             return Ok(());
         }
-        let files = packable_files(project, &self.directory)?;
+        let mut files = packable_files(project, &self.directory)?;
+        // An empty file, such as `.gitkeep`, only makes the directory exist in a checkout.
+        let ours = project.dir.join(&self.directory);
+        files.retain(|file| {
+            !ours.is_dir()
+                || ours
+                    .join(file)
+                    .metadata()
+                    .is_ok_and(|found| found.len() > 0)
+        });
         if files.is_empty() {
             return Ok(());
         }

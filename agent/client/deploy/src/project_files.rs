@@ -35,6 +35,7 @@ pub(crate) fn prepare_deploy(
         let homes = homes::keep(client, project, stack)?;
         return Ok(Some(carry_except(project, &homes)?));
     }
+    homes::keep_on_board(client, project, stack)?;
     let mounts = project
         .loaded
         .stack

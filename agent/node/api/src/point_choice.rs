@@ -6,7 +6,7 @@ use skep_backend::{Peers, Replicas};
 use skep_base::error::{Error, Result};
 use skep_model::Notice;
 use skep_model::data_report::describe_title;
-use skep_model::replication::{PointOrder, ReleaseStep, RestorePoint, Rollback};
+use skep_model::replication::{LocalPoint, PointOrder, ReleaseStep, RestorePoint, Rollback};
 use skep_types::backup::RESTORE_SOURCE;
 use skep_types::replication::{PointList, Restore};
 use std::collections::{BTreeMap, BTreeSet};
@@ -199,6 +199,17 @@ async fn for_revision<B: Peers + Replicas>(
         ..Choice::default()
     };
     if volumes.is_empty() && choice.points.is_empty() {
+        if let Some(LocalPoint { label, .. }) = &project.local_point {
+            return Err(Error::invalid(format!(
+                "the release that this would undo has no restore point: leave out --with-data, or return to the point \
+         {} with `{}`",
+                label.cause,
+                project.ways_back().rollback_with_point(
+                    &label.name,
+                    label.release.as_ref().map_or(target, |step| step.from)
+                )
+            )));
+        }
         return Err(Error::invalid(format!(
             "revision {target} of stack {} has no replicated volume, and so no restore points: leave out --with-data",
             step.stack

@@ -238,6 +238,8 @@ pub struct DataPlaces {
     /// The directories whose data has moved into a project's volume.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub left_paths: Vec<String>,
+    /// The image with which each service has last started on its data, by the service's name.
+    pub images: BTreeMap<String, String>,
 }
 
 /// One node's restore points of a volume.

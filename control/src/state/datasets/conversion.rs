@@ -84,7 +84,7 @@ impl OlderMounts {
             all.entry(title).or_default().push(DataMount {
                 service: service.to_owned(),
                 stack: self.stack.clone(),
-                repository: self.repository.clone(),
+                image: self.repository.clone(),
                 mount,
                 nodes: self.nodes.clone(),
                 no_backup: self.no_backup.clone(),

@@ -98,8 +98,9 @@ pub(crate) struct DataMount {
     pub(crate) service: String,
     /// Empty for a service outside any stack.
     pub(crate) stack: String,
-    /// That of its image, without the tag.
-    pub(crate) repository: String,
+
+    /// The image with which it has last started. 0.5.0 has recorded only its repository.
+    pub(crate) image: String,
     /// It has no source for a volume that its node has named, and no target if only the image declares that.
     pub(crate) mount: Mount,
     /// The nodes on which the service has last used its paths.

@@ -33,7 +33,7 @@ q quiet bool Do not show progress"],
         "Create or restore a volume from a tar archive or a backup",
         Arity::Exactly(2),
         &["\
-f force bool Replace the files of a volume that is not in use
+f force bool Replace the files that the volume has
 . move string FROM:TO, to take only the archive's directory FROM, and put it at TO in the volume
 . node string Node to import on (default: the one that has the volume, or else this one)
 . passphrase-file string Read the backup's passphrase from this file, not from standard input
@@ -85,7 +85,11 @@ fn import(inv: &Invocation) -> CliResult {
         }
         let mut file = opts::backup::file(flags, source);
         file.is_quiet = is_quiet;
-        transfer::import_from_backup(&inv.client, name, &file, options)?
+        let holder = transfer::import_from_backup(&inv.client, name, &file, options)?;
+        if !is_quiet {
+            notices::note(format!("Imported volume {name} on {}", holder.hostname));
+        }
+        holder
     } else {
         let archive = open_archive(source)?;
         if archive.metadata().is_ok_and(|found| found.is_dir()) {

@@ -36,7 +36,7 @@ use skep_client::{Client, fleets, host::Host};
 use skep_console::exit::CliResult;
 use skep_console::notices;
 use skep_console::text::printable;
-use skep_control::state::{Application, Backup, State};
+use skep_control::state::{Application, Backup, State, uses_saved};
 use skep_model::backup::SavedVolume;
 use skep_model::data_restore::{Handover, RestorePlan};
 
@@ -197,7 +197,17 @@ impl<'a> Restore<'a> {
         let heirs = lost_primaries::heirs(client, nodes, &saved, replaces_files)?;
         let mut destinations = destinations::choose(client, &placement, &places, &heirs, volumes)?;
         sources::keep_present(client, &mut destinations, specs, replaces_files)?;
-        let present::Sorted { sent, kept } = present::sort(client, &destinations, choice)?;
+        let has_other_image = |saved: &SavedVolume| {
+            let mut users = specs.iter().filter(|spec| uses_saved(spec, saved));
+            users.any(|spec| {
+                places
+                    .images
+                    .get(&spec.name)
+                    .is_some_and(|image| *image != spec.task_template.container_spec.image)
+            })
+        };
+        let present::Sorted { sent, kept } =
+            present::sort(client, &destinations, choice, &has_other_image)?;
         applications.warn_of_two_instants(&saved_in(&kept), &saved_in(&sent));
         applications.hold_back(placement.stranded(&destinations));
         for missing in &missing {

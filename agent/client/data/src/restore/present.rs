@@ -11,6 +11,7 @@ use skep_client::{Client, RequestErrorKind};
 use skep_console::exit::CliResult;
 use skep_console::notices;
 use skep_console::text::printable;
+use skep_model::backup::SavedVolume;
 use skep_model::identity::{Comparison, DataCopy};
 use skep_types::backup::Replacement;
 use std::collections::BTreeMap;
@@ -73,10 +74,12 @@ pub(super) struct Sorted {
     pub(super) kept: Vec<Destination>,
 }
 
+/// `has_other_image` returns true for data that a service has used with another image than the backup's.
 pub(super) fn sort(
     client: &Client,
     destinations: &[Destination],
     choice: Choice,
+    has_other_image: &dyn Fn(&SavedVolume) -> bool,
 ) -> CliResult<Sorted> {
     let mut sorted = Sorted::default();
     let mut notes = Vec::new();
@@ -93,6 +96,12 @@ pub(super) fn sort(
             let fact = printable(&fact);
             match decide(comparison, choice) {
                 Verdict::Send => {}
+                // That image may have converted it, and the backup's would then spoil it.
+                Verdict::Keep if choice == Choice::Unstated && has_other_image(saved) => {
+                    refusals.push(format!(
+                        "  {fact}, which another image than the backup's has used"
+                    ));
+                }
                 Verdict::Keep => {
                     notes.push(format!("{fact}, and stays as it is."));
                     kept.extend(sent.volumes.remove_entry(number));

@@ -39,6 +39,7 @@ async fn list_places<B: SwarmView>(call: Call<B>) -> Result<Reply> {
         Ok(DataPlaces {
             paths: view.data_paths(),
             left_paths: view.left_paths(),
+            images: view.images_on_data(),
             points: points.collect(),
         })
     });
