@@ -312,6 +312,12 @@ impl Engine {
 
     /// Returns a read-only view of the current state.
     pub fn view(&self) -> View<'_> {
+        self.view_at(self.now)
+    }
+
+    /// Like [`Self::view`], at a later time. An idle engine gets no input, so its own time would keep a container that
+    /// has run for long enough from ever counting as stable.
+    pub fn view_at(&self, now: Millis) -> View<'_> {
         static NONE: BTreeMap<ServiceId, Unplaced> = BTreeMap::new();
         let manager = self.manager.as_ref();
         let is_lost = !self.has_leader_update && self.state.cluster().is_none();
@@ -338,7 +344,7 @@ impl Engine {
             corruption: self.damage.as_deref().filter(|_| is_lost),
             voters: manager.map(|manager| manager.raft.voters()),
             is_leader: self.is_leader(),
-            leader_time: manager.map(|manager| manager.leader_time(self.now)),
+            leader_time: manager.map(|manager| manager.leader_time(now)),
             has_leader_update: self.has_leader_update,
             leader: self.leader(),
         }

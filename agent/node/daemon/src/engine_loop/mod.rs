@@ -155,7 +155,7 @@ impl EngineLoop {
                 Message::Request(request, caller, reply_tx) => {
                     self.submit(request, caller, reply_tx)
                 }
-                Message::View(read) => read(self.engine.view()),
+                Message::View(read) => read(self.engine.view_at(skep_base::clock::monotonic())),
                 Message::Watch(watcher) => self.watchers.push(watcher),
                 Message::Unlock(keys, node, reply_tx) => {
                     let unlocked = self.unlock(&keys, node);
