@@ -215,9 +215,7 @@ fn a_site_of_two_boards_gets_over_the_card_that_had_its_volume() {
     );
     assert_serves(&boards[0], "one sale");
     await_end_of(&channel, "NodeDown");
-    let choices = remedies(&channel, "has the data that you want");
-    run_all(&channel, &choices[choices.len() - 1..]);
-    await_end_of(&channel, "DataLeftBehind");
+
     channel.wait_for("berlin", &["running"]);
     assert_serves(&boards[0], "one sale");
 }

@@ -53,7 +53,8 @@ async fn drive(engine: EngineHandle, node: impl Backend) {
 }
 
 async fn expire(staging: RestoreStaging, mut expired: Vec<StagedSession>) {
-    expired.retain(|session| !session.is_held);
+    // An order for a point goes on with what it has copied.
+    expired.retain(|session| !session.is_held && !session.is_point);
     let mut idle_hours: BTreeMap<StagedSession, u32> = BTreeMap::new();
     loop {
         for session in expired.drain(..) {

@@ -105,13 +105,14 @@ impl Files {
 
     /// Takes note of a command that the owner has run.
     pub(super) fn hear(&mut self, line: &str, output: &str) {
+        let line = &line.replace(" -p shop", "");
         let is_among = |commands: &[&str]| commands.iter().any(|command| names(line, command));
         if is_among(&REPLACING_CONTAINERS) {
             self.by_content.retain(|_, file| !file.is_in_container);
         }
         if is_among(&REMOVING_VOLUMES) {
             self.removals.push(Removal {
-                line: line.into(),
+                line: line.clone(),
                 output: output.into(),
             });
         }

@@ -5,6 +5,10 @@ use super::*;
 
 const UP: &str = "skep compose up --wait --remove-orphans";
 
+fn with_name(script: &str) -> String {
+    script.replace("skep compose ", "skep compose -p shop ")
+}
+
 impl Life {
     pub(super) fn new_name(&mut self, stem: &str) -> String {
         self.names += 1;
@@ -32,7 +36,7 @@ impl Life {
             }
             if output.err.contains("is another application") {
                 // Its only service has another name than in the checkout that has deployed last.
-                script = format!("export COMPOSE_PROJECT_NAME=shop; {script}");
+                script = with_name(&script);
             } else if output.err.contains("would start on") {
                 self.follow_advice(&output.err);
             } else {
@@ -124,10 +128,7 @@ impl Life {
         )
         .unwrap();
         // With another image than in the second checkout, the project would pass for another application.
-        let printed = self
-            .run(&format!("COMPOSE_PROJECT_NAME=shop {UP}"))
-            .fails()
-            .to_owned();
+        let printed = self.run(&with_name(UP)).fails().to_owned();
         self.write_compose_files(&self.checkout());
         (image, printed)
     }
