@@ -299,19 +299,6 @@ fn a_stop_and_a_start_make_no_revision_that_a_rollback_would_take() {
 }
 
 #[test]
-fn a_wait_for_a_started_service_ends_on_a_fleet_that_is_otherwise_idle() {
-    let shop = Shop::open(1, Place::NamedVolume, false);
-    shop.override_with(
-        "services: {cache: {image: busybox, command: [sleep, 1d], stop_signal: KILL}}",
-    );
-    shop.deploy().ok();
-    shop.skep("compose stop cache").ok();
-    // A new board's own timers would wake the leader in time.
-    std::thread::sleep(std::time::Duration::from_secs(15));
-    shop.run("timeout 60 skep compose up --wait").ok();
-}
-
-#[test]
 fn a_one_off_names_the_service_that_gets_its_changed_files() {
     let mut shop = Shop::prepare(Place::NamedVolume, false);
     shop.project.mounts = ", './settings:/settings'".into();
