@@ -234,8 +234,8 @@ pub(super) fn check_externals(
     }
 }
 
-/// Returns true if the task was made before the leader learnt that its node has the wrong data. It may
-/// have started on that, for example after a boot from an old image of the card.
+/// Returns true if the task was made before the leader learnt that its node has the wrong data. Its container
+/// may have started on that data, for example after a boot from an old image of the card.
 pub(super) fn may_run_on_wrong_data(state: &State, task: &Assignment) -> bool {
     let copies = known::copies_of(state, task).into_values();
     let mut mismatches = copies.filter_map(|copy| copy.mismatch);

@@ -74,16 +74,17 @@ pub(super) fn order_point(
         let writers = state
             .stack_services(stack)
             .filter(|service| data.is_mounted_by(&service.spec));
-        let cause = format!("before revision {} of {stack}", update.to);
+        let step = ReleaseStep {
+            stack: stack.to_owned(),
+            from: update.from,
+            to: update.to,
+        };
+        let label = PointLabel::new(transaction.wall(), update.since, step.cause());
         let order = PointOrder {
             id: update.since,
             label: PointLabel {
-                release: Some(ReleaseStep {
-                    stack: stack.to_owned(),
-                    from: update.from,
-                    to: update.to,
-                }),
-                ..PointLabel::new(transaction.wall(), update.since, cause)
+                release: Some(step),
+                ..label
             },
             stopped: points::stopped_for_point(state, &stacks, writers),
             places: data.local,

@@ -147,10 +147,7 @@ fn outermost(titles: &BTreeSet<String>, excluded: &BTreeSet<String>) -> Vec<Save
     let mut all: Vec<SavedVolume> = Vec::new();
     for title in titles {
         if !title.starts_with('/') {
-            all.push(SavedVolume {
-                name: title.clone(),
-                ..SavedVolume::default()
-            });
+            all.push(SavedVolume::named(title));
         } else if !all
             .iter()
             .flat_map(|saved| &saved.bound)

@@ -52,6 +52,13 @@ pub struct ReleaseStep {
     pub to: u64,
 }
 
+impl ReleaseStep {
+    /// Returns the cause of the point that precedes it.
+    pub fn cause(&self) -> String {
+        format!("before revision {} of {}", self.to, self.stack)
+    }
+}
+
 /// What a point is called, and why it was made. Points with one name are one instant, also across
 /// the volumes of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -131,6 +131,14 @@ impl BoundPath {
 }
 
 impl SavedVolume {
+    /// Describes a volume of which only the name is known.
+    pub fn named(name: impl Into<String>) -> Self {
+        Self {
+            name: name.into(),
+            ..Self::default()
+        }
+    }
+
     /// Returns what the user calls it: a volume's name, or a path.
     pub fn title(&self) -> &str {
         self.bound.as_ref().map_or(&self.name, |bound| &bound.path)

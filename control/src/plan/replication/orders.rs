@@ -31,15 +31,12 @@ fn concerns(state: &State, order: &PointOrder, task: &Assignment) -> bool {
 impl PlanInput<'_> {
     /// Returns true if the task must not run while its data is saved or replaced.
     pub(in crate::plan) fn is_stopped_for_data(&self, task: &Assignment) -> bool {
-        let stops = |order: PointOrder, spec: &ServiceSpec| {
-            order.stage != OrderStage::Preparing && order.stopped.contains(&spec.name)
+        let Some(Service { spec, .. }) = self.state.service(&task.service) else {
+            return false;
         };
-        self.state
-            .service(&task.service)
-            .is_some_and(|Service { spec, .. }| {
-                self.state.is_held_for_restore(spec)
-                    || open(self.state).any(|order| stops(order, spec))
-            })
+        let mut stopping = open(self.state).filter(|order| order.stage != OrderStage::Preparing);
+        self.state.is_held_for_restore(spec)
+            || stopping.any(|order| order.stopped.contains(&spec.name))
     }
 }
 

@@ -251,21 +251,19 @@ fn release_order(
     let stacks = stacks(group);
     let mut services = stacks.iter().flat_map(|stack| state.stack_services(stack));
     let starts_one_off = services.any(|service| service.spec.labels.contains_key(HELD_LABEL));
-    let cause = match stacks.first() {
-        Some(stack) if from.revision != to.revision => {
-            format!("before revision {} of {stack}", to.revision)
-        }
+    let release = stacks.first().map(|stack| ReleaseStep {
+        stack: (*stack).clone(),
+        from: from.revision,
+        to: to.revision,
+    });
+    let cause = match &release {
+        Some(step) if step.from != step.to => step.cause(),
         _ if starts_one_off => "before compose run".to_owned(),
         _ => "before an update of its services".to_owned(),
     };
     // The groups of a stack on several nodes give their points of one release the same name.
     let suffix = crc32c::crc32c_append(to.checksum, &state.version().to_le_bytes());
     let id = pass.random.next_u64();
-    let release = stacks.first().map(|stack| ReleaseStep {
-        stack: (*stack).clone(),
-        from: from.revision,
-        to: to.revision,
-    });
     let volumes = group.volumes.iter();
     let stopped = if from.revision == to.revision {
         BTreeSet::new()

@@ -65,10 +65,7 @@ pub(crate) fn restore_of_points(
                 session: session_name(id),
                 ..RestorePart::default()
             });
-        part.volumes.push(SavedVolume {
-            name: title.clone(),
-            ..SavedVolume::default()
-        });
+        part.volumes.push(SavedVolume::named(title));
         part.points.insert(title.clone(), source.clone());
     }
     let cause = match &request.rollback {

@@ -303,7 +303,7 @@ impl Site {
             .input(n, Input::Volumes(VolumeInventory::new()));
     }
 
-    /// Takes a step of the restore if this node leads, and exchanges the files if that is due.
+    /// Advances the restore if this node leads. In the step of the exchange, the primary gets the files of the points.
     fn restore(&mut self, leader: usize) {
         let Some(part) = self.cluster.take_restore_step(leader) else {
             return;

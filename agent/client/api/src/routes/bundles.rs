@@ -3,11 +3,10 @@
 
 use crate::{Client, Query, RequestBody, RequestError, RequestResult, Response};
 use hyper::Method;
-use serde::de::IgnoredAny;
 use skep_bundle::route::{Transport, cause_of};
 use skep_images::Digest;
 use skep_types::bundle::{Failure, LOADS_PATH, LatestLoad};
-use skep_types::stack::{CHECK_SECRETS_PATH, MARKER_PATH, SealedSecrets};
+use skep_types::stack::MARKER_PATH;
 use std::io::Read;
 
 impl Client {
@@ -33,12 +32,6 @@ impl Client {
     /// Returns whether the swarm has the marker of a bundle that it has deployed.
     pub fn has_marker(&self, name: &str) -> RequestResult<bool> {
         self.get_as(&Query::new().with("name", name).append_to(MARKER_PATH))
-    }
-
-    /// Succeeds if the swarm's passphrase decrypts the secrets.
-    pub fn check_sealed_secrets(&self, sealed: &SealedSecrets) -> RequestResult<()> {
-        self.post_as::<IgnoredAny>(CHECK_SECRETS_PATH, sealed)
-            .map(drop)
     }
 }
 

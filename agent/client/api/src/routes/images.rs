@@ -234,9 +234,4 @@ impl Client {
         let query = Query::new().flag("unverified", !verify);
         self.post_as(&query.append_to("/skep/v1/blobs/missing"), &blobs)
     }
-
-    /// Returns, for each blob, the bytes that the node has kept of an earlier upload.
-    pub fn begun_blobs(&self, blobs: &[Digest]) -> RequestResult<Vec<u64>> {
-        self.post_as("/skep/v1/blobs/begun", &blobs)
-    }
 }

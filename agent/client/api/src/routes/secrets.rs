@@ -3,7 +3,6 @@
 use crate::filters::Filters;
 use crate::{Client, Query, RequestResult, percent_encode};
 use serde::Serialize;
-use serde::de::IgnoredAny;
 use skep_model::FileKind;
 use skep_types::secret::{CreateResponse, Secret};
 
@@ -27,21 +26,6 @@ impl Client {
         spec: &impl Serialize,
     ) -> RequestResult<CreateResponse> {
         self.post_as(&path(kind, "create"), spec)
-    }
-
-    /// Replaces the spec of the file that the caller has `read`.
-    pub fn update_file(
-        &self,
-        kind: FileKind,
-        read: &Secret,
-        spec: &impl Serialize,
-    ) -> RequestResult<()> {
-        let path = format!(
-            "{}/update?version={}",
-            path(kind, &read.id),
-            read.version.index
-        );
-        self.post_as::<IgnoredAny>(&path, spec).map(drop)
     }
 
     pub fn remove_file(&self, kind: FileKind, name: &str) -> RequestResult<()> {

@@ -30,10 +30,7 @@ impl<'a> Import<'a> {
         moved: &str,
         on_sent: impl FnOnce(),
     ) -> CliResult {
-        let saved = SavedVolume {
-            name: self.name.to_owned(),
-            ..SavedVolume::default()
-        };
+        let saved = SavedVolume::named(self.name);
         let sent = self
             .begin(0, saved)
             .and_then(|transfer| transfer.send_archive(moved, archive).map(|()| transfer));

@@ -49,10 +49,7 @@ impl Replication {
         session: &str,
         points: BTreeMap<String, PointSource>,
     ) -> Result<()> {
-        let volumes = points.keys().map(|name| SavedVolume {
-            name: name.clone(),
-            ..SavedVolume::default()
-        });
+        let volumes = points.keys().map(SavedVolume::named);
         let plan = Replacement {
             volumes: volumes.enumerate().collect(),
             replaces_files: true,

@@ -30,19 +30,15 @@ impl RestoreStaging {
     pub fn take_files(&self, id: &str, number: usize, files: &StagedFiles) -> Result<()> {
         let session = self.session(id)?;
         let target = session.dir.join(number.to_string());
-        let taken = disk::remove_tree(&target)
-            .or_else(|error| {
-                if error.kind() == io::ErrorKind::NotFound {
-                    Ok(())
-                } else {
-                    Err(error)
-                }
-            })
-            .and_then(|()| fs::rename(files.path(), &target))
-            .and_then(|()| File::create(session.done_file(number)));
-        taken
-            .map(drop)
-            .map_err(|error| disk::io_error("rename", &target, &error))
+        let take = || {
+            // An earlier attempt may have ended just after its rename.
+            if target.exists() {
+                disk::remove_tree(&target)?;
+            }
+            fs::rename(files.path(), &target)?;
+            File::create(session.done_file(number)).map(drop)
+        };
+        take().map_err(|error| disk::io_error("rename", &target, &error))
     }
 }
 
