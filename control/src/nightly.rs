@@ -8,8 +8,6 @@ use skep_model::nightly::NightlyBackup;
 use skep_model::{Millis, WallTime};
 
 const DAY_SECONDS: i64 = 86_400;
-/// The backup is due at 03:30 UTC.
-const DUE_SECOND_OF_DAY: i64 = 3 * 3_600 + 30 * 60;
 /// A new leader waits this many ms before it catches up, so that boards and disks can come up.
 const SETTLE_MS: u64 = 30_000;
 /// Without a clock, it waits this many ms, in which NTP may still set that.
@@ -32,8 +30,12 @@ pub(crate) fn overdue_seconds(record: &NightlyBackup, time: i64) -> Option<i64> 
     Some(time - record.current_at.seconds()).filter(|age| *age > AGE_SECONDS_MAX)
 }
 
-fn night_of(time: i64) -> i64 {
-    (time - DUE_SECOND_OF_DAY).div_euclid(DAY_SECONDS)
+fn night_of(record: &NightlyBackup, time: i64) -> i64 {
+    let settings = record
+        .next()
+        .map(|schedule| schedule.settings)
+        .unwrap_or_default();
+    (time - i64::from(settings.minute_of_day()) * 60).div_euclid(DAY_SECONDS)
 }
 
 /// What one leader remembers of its own attempts.
@@ -85,7 +87,9 @@ impl Pace {
         }
         match (time, idle_ms) {
             // A backup from the future was made under a wrong clock, and does not count either.
-            (Some(time), _) => night_of(time) != night_of(record.current_at.seconds()),
+            (Some(time), _) => {
+                night_of(record, time) != night_of(record, record.current_at.seconds())
+            }
             (None, Some(idle)) => idle >= DAY_SECONDS.unsigned_abs() * 1_000,
             // Nothing tells for how long the fleet was off, so each start gets a backup.
             (None, None) => led_ms >= SETTLE_WITHOUT_CLOCK_MS,
@@ -175,13 +179,24 @@ mod tests {
     }
 
     #[test]
+    fn the_owner_chooses_the_hour() {
+        let mut record = record();
+        record
+            .schedule
+            .get_or_insert_default()
+            .settings
+            .minute_of_day = Some(13 * 60 + 5);
+        assert_eq!(attempts(record, Some(NOON), 0), [65, 1_505]);
+    }
+
+    #[test]
     fn a_request_is_served_at_once_and_a_restored_schedule_never() {
         let asked = NightlyBackup {
             answer: None,
             ..record()
         };
         assert_eq!(attempts(asked, Some(NOON), 0), [0, 930, 2_370]);
-        let restored = NightlyBackup::restored(Schedule::default());
+        let restored = NightlyBackup::restored(Schedule::default(), String::new());
         assert!(attempts(restored, Some(NOON), 0).is_empty());
     }
 

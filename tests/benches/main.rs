@@ -21,6 +21,7 @@ mod images;
 mod load;
 mod memory;
 mod network;
+mod nights;
 mod nodes;
 mod plan;
 mod process;
@@ -44,7 +45,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 /// A named group of measurements that share their setup.
 type Group = (&'static str, fn(&mut Report));
 
-const GROUPS: [Group; 30] = [
+const GROUPS: [Group; 31] = [
     ("sizes", sizes::measure),
     ("start", start::measure),
     ("service", service::measure),
@@ -71,6 +72,7 @@ const GROUPS: [Group; 30] = [
     ("slow", slow::measure),
     ("volumes", volumes::measure),
     ("backups", backups::measure),
+    ("nights", nights::measure),
     ("requests", requests::measure),
     ("images", images::measure),
     ("crowds", full_size::measure),

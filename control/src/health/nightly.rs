@@ -1,4 +1,4 @@
-//! Finds a nightly backup that has failed, is overdue, or waits for the owner.
+//! Finds a nightly backup that has failed, is overdue, is at risk, or waits for the owner.
 
 use super::*;
 use crate::nightly::{overdue_seconds, time};
@@ -7,8 +7,32 @@ use skep_model::nightly::NightlyBackup;
 /// Time for a fleet that was off to catch up, in ms.
 const CATCH_UP_MS: u64 = 900_000;
 
-pub(super) fn find(view: View<'_>, wall: Option<WallTime>) -> Option<Finding> {
-    let record: NightlyBackup = view.state().record("")?;
+pub(super) fn find(view: View<'_>, wall: Option<WallTime>) -> impl Iterator<Item = Finding> {
+    let record: NightlyBackup = view.state().record("").unwrap_or_default();
+    failure(view, &record, wall)
+        .into_iter()
+        .chain(risks(view, &record))
+}
+
+fn risks(view: View<'_>, record: &NightlyBackup) -> Option<Finding> {
+    let location = record.schedule.as_ref()?.location();
+    let (latest, others) = record.risks.split_last()?;
+    let more = match others.len() {
+        0 => String::new(),
+        count => format!(" (and {count} more)"),
+    };
+    let object = Object::new(ObjectType::Swarm, view.cluster_id()?.as_str(), "swarm");
+    Some(
+        object.warning(
+            Kind::NightlyBackupAtRisk,
+            format!("in the backups at {location}, {}{more}", latest.summary),
+            "deal with what `skep backup schedule` shows, and run `skep backup schedule --accept`"
+                .into(),
+        ),
+    )
+}
+
+fn failure(view: View<'_>, record: &NightlyBackup, wall: Option<WallTime>) -> Option<Finding> {
     let location = record.schedule.as_ref()?.location();
     let object = Object::new(ObjectType::Swarm, view.cluster_id()?.as_str(), "swarm");
     if record.is_waiting {
@@ -36,7 +60,7 @@ pub(super) fn find(view: View<'_>, wall: Option<WallTime>) -> Option<Finding> {
             "the nightly backup to {location} has failed: {failure}"
         )));
     }
-    let hours = overdue_seconds(&record, time(view, wall?)?)? / 3_600;
+    let hours = overdue_seconds(record, time(view, wall?)?)? / 3_600;
     let summary = format!("the nightly backup to {location} has not succeeded for {hours} hours");
     Some(failed(summary).after(CATCH_UP_MS))
 }

@@ -3,7 +3,11 @@
 //! Invariant: a schedule is replaced only by one that has stored a backup, or by a site's order.
 
 use super::*;
-use skep_model::nightly::{Night, NightlyBackup, NightlyRequest, Schedule, is_url};
+use skep_model::nightly::{Night, NightlyBackup, NightlyRequest, Schedule, Settings, is_url};
+
+/// The most risks that the record keeps. The oldest go first.
+const RISKS_MAX: usize = 32;
+const PAUSE_MS_MAX: u32 = 3_600_000;
 
 pub(super) fn evaluate(context: &Context<'_>, request: NightlyRequest) -> Outcome {
     let state = context.state;
@@ -44,7 +48,12 @@ pub(super) fn follow_order(
 /// Returns the change that makes the schedule in a restored state wait for the owner.
 pub(super) fn suspend(state: &State) -> Result<Option<Change>, ApiError> {
     let record: NightlyBackup = state.record("").unwrap_or_default();
-    store(state, record.next().cloned().map(NightlyBackup::restored))
+    store(
+        state,
+        record
+            .next()
+            .map(|schedule| NightlyBackup::restored(schedule.clone(), String::new())),
+    )
 }
 
 fn store(state: &State, record: Option<NightlyBackup>) -> Result<Option<Change>, ApiError> {
@@ -110,13 +119,26 @@ fn after(
         ..record
     };
     Ok(match (request, stored) {
-        (NightlyRequest::Set(_) | NightlyRequest::Off, Some(record)) if is_ordered(&record) => {
+        (
+            NightlyRequest::Set(_) | NightlyRequest::Off | NightlyRequest::Adjust(_),
+            Some(record),
+        ) if is_ordered(&record) => {
             return Err(ApiError::conflict(
                 "this site's order has its nightly backup: change it with `skep sites set --backup`",
             ));
         }
-        (NightlyRequest::Set(schedule), stored) => {
+        (NightlyRequest::Set(mut schedule), stored) => {
             check(&schedule)?;
+            if let Some(earlier) = stored.as_ref().and_then(|record| record.schedule.as_ref()) {
+                // After a slip, the passphrase that the owner has saved would open no later backup.
+                if earlier.passphrase != schedule.passphrase {
+                    return Err(ApiError::conflict(
+                        "this passphrase differs from that of the fleet's nightly backup: give that one, or run \
+                         `skep backup schedule --off` first to begin anew with another",
+                    ));
+                }
+                schedule.settings = schedule.settings.or(earlier.settings);
+            }
             Some(ask(NightlyBackup {
                 candidate: Some(schedule),
                 ..stored.unwrap_or_default()
@@ -129,20 +151,32 @@ fn after(
             record.candidate = None;
             Some(ask(record))
         }
-        (NightlyRequest::Now, _) => {
+        (NightlyRequest::Adjust(settings), Some(mut record)) if record.schedule.is_some() => {
+            check_settings(settings)?;
+            for schedule in record.schedule.iter_mut().chain(&mut record.candidate) {
+                schedule.settings = settings.or(schedule.settings);
+            }
+            Some(record)
+        }
+        (NightlyRequest::Accept, Some(mut record)) if record.schedule.is_some() => {
+            record.risks.clear();
+            record.accepted.clone_from(&record.newest);
+            Some(record)
+        }
+        (NightlyRequest::Now | NightlyRequest::Adjust(_) | NightlyRequest::Accept, _) => {
             return Err(ApiError::conflict(
                 "this fleet has no nightly backup: `skep backup schedule DEST` sets one",
             ));
         }
         (NightlyRequest::Off, _) => None,
-        (NightlyRequest::Adopt { schedule, .. }, stored) => {
+        (NightlyRequest::Adopt { schedule, fleet }, stored) => {
             check(&schedule)?;
             // One that still waits came out of an earlier restore, which the owner has now corrected.
             let is_own = |record: &NightlyBackup| {
                 record.candidate.is_some() || record.schedule.is_some() && !record.is_waiting
             };
             let own = stored.filter(is_own);
-            Some(own.unwrap_or_else(|| NightlyBackup::restored(schedule)))
+            Some(own.unwrap_or_else(|| NightlyBackup::restored(schedule, fleet)))
         }
         (NightlyRequest::End { asked, night }, Some(record)) if record.asked == asked => {
             Some(ended(record, night, moment.wall))
@@ -151,12 +185,18 @@ fn after(
     })
 }
 
-fn ended(mut record: NightlyBackup, night: Night, wall: WallTime) -> NightlyBackup {
+fn ended(mut record: NightlyBackup, mut night: Night, wall: WallTime) -> NightlyBackup {
+    let risks = std::mem::take(&mut night.risks);
     record.answer.get_or_insert_with(|| night.clone());
     if let Some(candidate) = record.candidate.take() {
         // A mistyped destination must not end the backups that work.
         if night.stored.is_none() {
             return record;
+        }
+        // The names of backups mean nothing at another destination.
+        if record.schedule.as_ref().map(Schedule::location) != Some(candidate.location()) {
+            record.accepted.clear();
+            record.risks.clear();
         }
         record.schedule = Some(candidate);
         record.is_waiting = false;
@@ -165,8 +205,29 @@ fn ended(mut record: NightlyBackup, night: Night, wall: WallTime) -> NightlyBack
     if night.failure.is_none() {
         record.current_at = wall;
     }
+    // Only a night that has stored a backup has looked for all risks.
+    if let Some(name) = &night.stored {
+        record.newest.clone_from(name);
+        record.risks.retain(|risk| risk.lasts);
+    }
+    record.risks.retain(|risk| !risks.contains(risk));
+    record.risks.extend(risks);
+    record
+        .risks
+        .drain(..record.risks.len().saturating_sub(RISKS_MAX));
     record.last = Some(night);
     record
+}
+
+fn check_settings(settings: Settings) -> Result<(), ApiError> {
+    let is_valid = settings.minute_of_day() < 24 * 60
+        && settings.keep().is_valid()
+        && (1..=PAUSE_MS_MAX).contains(&settings.max_pause_ms());
+    is_valid.then_some(()).ok_or_else(|| {
+        ApiError::invalid(
+            "the hour, the retention or the pause of the nightly backup is out of range",
+        )
+    })
 }
 
 fn check(schedule: &Schedule) -> Result<(), ApiError> {
@@ -178,7 +239,7 @@ fn check(schedule: &Schedule) -> Result<(), ApiError> {
     if schedule.passphrase.is_empty() || schedule.is_ordered {
         return Err(ApiError::invalid("a nightly backup needs a passphrase"));
     }
-    Ok(())
+    check_settings(schedule.settings)
 }
 
 #[cfg(test)]
@@ -218,6 +279,10 @@ mod tests {
                     schedule: schedule(destination),
                     fleet: String::new(),
                 },
+                ("slip", destination) => NightlyRequest::Set(Schedule {
+                    passphrase: "secre".to_owned(),
+                    ..schedule(destination)
+                }),
                 ("now", _) => NightlyRequest::Now,
                 ("off", _) => NightlyRequest::Off,
                 ("complete", _) => end(asked, true, false),
@@ -241,6 +306,45 @@ mod tests {
     }
 
     #[test]
+    fn a_risk_stays_while_it_holds_or_until_it_is_accepted() {
+        use skep_model::nightly::Risk;
+        let moment = Moment {
+            id: 1,
+            wall: WallTime(1),
+        };
+        let night = |record, stored: Option<&str>, risks| {
+            ended(
+                record,
+                Night {
+                    stored: stored.map(str::to_owned),
+                    risks,
+                    ..Night::default()
+                },
+                moment.wall,
+            )
+        };
+        let lost = Risk::until_accepted("lost".into());
+        let both = vec![lost.clone(), Risk::while_it_holds("full".into())];
+        let record = NightlyBackup {
+            schedule: Some(schedule("/a")),
+            ..NightlyBackup::default()
+        };
+        let record = night(
+            night(record, Some("1.1"), both.clone()),
+            Some("1.2"),
+            both.clone(),
+        );
+        let record = night(record, None, Vec::new());
+        assert_eq!(record.risks, both);
+        let record = night(record, Some("1.3"), Vec::new());
+        assert_eq!(record.risks, [lost]);
+        let record = after(Some(record), NightlyRequest::Accept, moment)
+            .unwrap()
+            .unwrap();
+        assert_eq!((record.risks.len(), record.accepted.as_str()), (0, "1.3"));
+    }
+
+    #[test]
     fn a_schedule_holds_once_it_has_stored_a_backup() {
         for (steps, expected) in [
             ("set /a", ""),
@@ -255,6 +359,10 @@ mod tests {
             ("set /a, set /b, late", ""),
             ("set /a, off, complete", ""),
             ("now", "refused"),
+            ("set /a, complete, slip /a", "refused"),
+            ("adopt /a, slip /b", "refused"),
+            ("set /a, failed, slip /a, complete", "/a"),
+            ("set /a, complete, off, slip /a, complete", "/a"),
             ("adopt /a", "/a waits"),
             ("adopt /a, now", "/a"),
             ("adopt /a, adopt /b", "/b waits"),

@@ -8,6 +8,7 @@ mod homes;
 mod identity;
 mod life;
 mod nightly;
+mod nights;
 mod points;
 mod restores;
 mod rollbacks;

@@ -3,17 +3,17 @@
 use super::*;
 use skep_tests::Node;
 
-const PHRASE: &str = "--passphrase-file ../passphrase";
+pub(super) const PHRASE: &str = "--passphrase-file ../passphrase";
 
 /// Runs a script with the mounts of a board's agent.
-fn on_board(board: &Node, script: &str) -> String {
+pub(super) fn on_board(board: &Node, script: &str) -> String {
     let pid = board.agent_pid().to_string();
     let output = board.run(&["nsenter", "-t", &pid, "-m", "sh", "-ec", script]);
     output.ok().to_owned()
 }
 
 /// Mounts the directory `usb` of the laptop at `path`.
-fn plug_disk(shop: &Shop, board: usize, path: &str) {
+pub(super) fn plug_disk(shop: &Shop, board: usize, path: &str) {
     let disk = shop.laptop.path("usb");
     let disk = disk.display();
     let script = format!("mkdir -p {disk} {path}; mount --bind {disk} {path}");
@@ -51,8 +51,6 @@ fn a_disk_gets_each_night_and_brings_a_new_card_back() {
     shop.sell(2);
     schedule(&shop, "--now").ok();
     assert!(schedule(&shop, "").ok().contains("backup 1.2 "));
-    // Two copies of the index, two backups and one image.
-    assert_eq!(disk_listing(&shop).lines().count(), 5);
     let verified = shop.skep(&format!("backup verify {PHRASE} /srv/usb/skep"));
     assert!(verified.ok().contains("and images ("), "{verified}");
     let listed = shop.skep(&format!("backup ls {PHRASE} ../usb/skep#1.1"));
@@ -67,9 +65,11 @@ fn a_disk_gets_each_night_and_brings_a_new_card_back() {
     shop.assert_every_sale();
     shop.wait_for_text("status", "is paused");
     assert_eq!(disk_listing(&shop), before);
-    schedule(&shop, "--now").ok();
+    let continued = schedule(&shop, "--now");
+    assert!(continued.ok().contains("#1.3 is written"), "{continued}");
     let after = disk_listing(&shop);
-    assert!(before.lines().all(|line| after.contains(line)), "{after}");
+    let mut stored = before.lines().filter(|line| line.contains("/restic/"));
+    assert!(stored.all(|line| after.contains(line)), "{after}");
     schedule(&shop, "--off").ok();
     assert!(schedule(&shop, "").ok().contains("no nightly backup"));
 }
@@ -134,6 +134,14 @@ fn a_bucket_gets_much_data_from_a_small_process() {
     let peak_kb = samples.max().unwrap();
     println!("the night's process had {peak_kb} kB\n{}", watched.err);
     assert!(peak_kb < PEAK_KB_MAX, "{peak_kb}");
+
+    shop.run(&format!(
+        "AWS_ACCESS_KEY_ID=owner AWS_SECRET_ACCESS_KEY=secret restic --no-cache -p ../passphrase \
+         -r s3:http://{address}:8333/shop/skep-backups/1/restic check --read-data"
+    ))
+    .ok();
+    shop.skep(&format!("backup ls {PHRASE} {url}s"))
+        .fails_with("no such bucket");
 
     shop.boards.clear();
     shop.add_board();

@@ -47,6 +47,10 @@ fn a_site_backs_up_by_its_order_reports_a_failure_and_restores_a_new_card() {
         "skep backup verify srv/shops/backups/berlin --passphrase-file shops/backup-passphrases";
     let verified = channel.sh(&format!("{verify}/berlin"));
     assert!(verified.ok().contains("no images"), "{verified}");
+    let restic = "restic --no-cache --no-lock -r srv/shops/backups/berlin/skep-backups/1/restic -p shops/backup-passphrases/berlin";
+    channel.sh(&format!("{restic} check --read-data")).ok();
+    let sales = channel.sh(&format!("{restic} dump latest /volumes/shop_sales/sales"));
+    assert_eq!(sales.ok(), "sold");
     channel
         .sh(&format!("{verify}/paris"))
         .fails_with("wrong passphrase");

@@ -1,7 +1,8 @@
-//! Finds out what a backup has. That takes the whole file, because only a section's end shows whether
+//! Finds out what a backup has. For a file that takes all of it, because only a section's end shows whether
 //! the backup has it.
 
 use crate::source::{BackupFile, Source, label};
+use skep_backup::images::JoinedImages;
 use skep_backup::reader::{Locked, Opened};
 use skep_backup::sections::Section;
 use skep_backup::unpack::{self, Totals};
@@ -10,9 +11,8 @@ use skep_console::exit::{CliResult, Exit};
 use skep_console::notices;
 use skep_console::text::printable;
 use skep_control::state::Backup;
-use skep_tree::TarReader;
 use std::collections::BTreeMap;
-use std::io::{self, Read};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 /// What the sections of a backup hold.
@@ -24,15 +24,26 @@ pub struct Contents {
 }
 
 impl Contents {
-    /// Reads all sections. It writes the volumes that have a target there, and the images to `images`.
+    /// Writes the volumes that have a target there, and the images to `images`. With `reads_all`, it checks the rest.
     pub(crate) fn read(
         backup: &Opened,
         targets: &BTreeMap<usize, PathBuf>,
         images: Option<&Path>,
+        reads_all: bool,
     ) -> Result<Self, String> {
         let index = &backup.index;
         let mut contents = Self::default();
+        let mut joined = None;
+        let image_error = |error: io::Error| format!("cannot unpack the images: {error}");
         while let Some(section) = backup.sections.next_section(index)? {
+            let has_target = section
+                .numbers()
+                .iter()
+                .any(|number| targets.contains_key(number))
+                || section == Section::Images && images.is_some();
+            if !has_target && !reads_all {
+                continue;
+            }
             let volumes = || {
                 section
                     .numbers()
@@ -44,11 +55,15 @@ impl Contents {
             let unlimited = |_: &Path, _| Ok(());
             match &section {
                 Section::Images => {
-                    let read = |body| {
-                        read_images(body, images)
-                            .map_err(|error| format!("cannot unpack the images: {error}"))
+                    let joined = match &mut joined {
+                        Some(joined) => joined,
+                        None => {
+                            joined.insert(JoinedImages::new(create(images).map_err(image_error)?))
+                        }
                     };
-                    contents.image_bytes = backup.sections.consume(read)?;
+                    backup
+                        .sections
+                        .consume(|mut body| joined.add(&mut body).map_err(image_error))?;
                 }
                 Section::Tar(number) => {
                     let target = targets.get(number).map(PathBuf::as_path);
@@ -76,6 +91,10 @@ impl Contents {
                 }
             }
         }
+        contents.image_bytes = joined
+            .map(JoinedImages::finish)
+            .transpose()
+            .map_err(image_error)?;
         Ok(contents)
     }
 
@@ -95,17 +114,11 @@ impl Contents {
     }
 }
 
-/// Returns the size of an image archive, after checking that it is a whole tar.
-fn read_images(mut archive: Box<dyn Read + Send>, target: Option<&Path>) -> io::Result<u64> {
-    if let Some(target) = target {
-        return io::copy(&mut archive, &mut std::fs::File::create_new(target)?);
-    }
-    let mut bytes = 0;
-    let mut tar = TarReader::strict(archive);
-    while let Some(member) = tar.next_member()? {
-        bytes += member.entry.size;
-    }
-    Ok(bytes)
+fn create(path: Option<&Path>) -> io::Result<Box<dyn Write>> {
+    Ok(match path {
+        Some(path) => Box::new(std::fs::File::create_new(path)?),
+        None => Box::new(io::sink()),
+    })
 }
 
 pub fn incomplete(path: &str, gaps: &[String]) -> String {
@@ -119,10 +132,26 @@ pub fn decode(backup: &Opened) -> CliResult<Backup> {
     Backup::decode(&backup.state).map_err(|error| Exit::failure(error.message))
 }
 
-pub fn read(file: &BackupFile) -> CliResult<(Opened, Contents)> {
+/// Without `verifies`, it reads the data only of a backup that has no list of it.
+pub fn read(file: &BackupFile, verifies: bool) -> CliResult<(Opened, Contents)> {
     let (mut source, backup) = Source::open(file, || Ok(()))?;
+    if let Some(snapshot) = source.snapshot().filter(|_| !verifies) {
+        let volumes = snapshot.manifest.volumes.iter();
+        let contents = Contents {
+            volumes: volumes
+                .map(|(number, volume)| (*number, volume.totals))
+                .collect(),
+            image_bytes: snapshot
+                .manifest
+                .images
+                .values()
+                .copied()
+                .reduce(u64::saturating_add),
+        };
+        return Ok((backup, contents));
+    }
     source.meter.set("Reading the backup", 0, 0);
-    let contents = Contents::read(&backup, &BTreeMap::new(), None);
+    let contents = Contents::read(&backup, &BTreeMap::new(), None, true);
     source.meter.finish();
     Ok((backup, contents?))
 }
@@ -131,7 +160,7 @@ pub fn read(file: &BackupFile) -> CliResult<(Opened, Contents)> {
 pub fn check_whole(path: &Path, passphrase: &str) -> CliResult {
     let locked = Locked::read("it", Box::new(std::fs::File::open(path)?))?;
     let backup = locked.open(&Passphrase::new(passphrase.as_bytes()))?;
-    let gaps = Contents::read(&backup, &BTreeMap::new(), None)?.gaps(&backup);
+    let gaps = Contents::read(&backup, &BTreeMap::new(), None, true)?.gaps(&backup);
     if !gaps.is_empty() {
         notices::warn(incomplete(&path.display().to_string(), &gaps));
     }

@@ -3,11 +3,13 @@
 //! Invariant: it writes only into a directory that was empty, and leaves it empty if it fails.
 
 use crate::contents::{Contents, decode};
+use crate::nightly::files::path_in;
 use crate::projects::{self, ExtractedProject};
 use crate::source::{
     BackupFile, Extracted, IMAGES_FILE, LISTING_FILE, STATE_FILE, Source, TreeSize, label,
 };
 use skep_backup::reader::Opened;
+use skep_backup::sections::file_name;
 use skep_backup::unpack::Totals;
 use skep_console::exit::{CliResult, Exit};
 use skep_console::files;
@@ -16,6 +18,7 @@ use skep_control::state::State;
 use skep_images::bundle::Archive;
 use skep_model::backup::SavedVolume;
 use skep_model::project_files::ProjectFiles;
+use skep_units::shell_word;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -39,7 +42,7 @@ pub struct ExtractedVolume {
 pub fn run(file: &BackupFile, names: &[String], output: &str) -> CliResult<Extraction> {
     let dir = Path::new(output);
     let was_there = dir.exists();
-    let (mut source, backup) = Source::open(file, || {
+    let (mut source, mut backup) = Source::open(file, || {
         let is_empty = fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none());
         if was_there && !is_empty {
             return Err(format!(
@@ -59,13 +62,31 @@ pub fn run(file: &BackupFile, names: &[String], output: &str) -> CliResult<Extra
         State::default()
     });
     let mut wanted: BTreeMap<&str, ProjectFiles> = state.project_files().collect();
-    let directories = choose(&backup.index.volumes, &wanted, names, &file.path)?;
+    let chosen = choose(&source, &backup.index.volumes, &wanted, names, &file.path)?;
+    let mut directories: BTreeMap<usize, String> =
+        backup.index.directories().into_iter().enumerate().collect();
+    directories.retain(|number, _| chosen.contains_key(number));
+    if let Some(stored) = source
+        .stored
+        .as_ref()
+        .filter(|stored| stored.snapshot.is_some())
+    {
+        backup = stored.open(&source.passphrase, &chosen, &source.meter)?;
+    }
     let is_whole = names.is_empty();
     wanted.retain(|project, _| is_whole || names.iter().any(|name| name == project));
     let mut packed = wanted.keys().map(|name| projects::packed(&state, name));
     let needs_images = packed.any(|images| !images.is_empty());
     source.meter.set("Extracting", 0, 0);
-    let written = write(&backup, dir, &directories, is_whole, needs_images).and_then(|contents| {
+    let written = write(
+        &backup,
+        &source.passphrase.text,
+        dir,
+        &directories,
+        is_whole,
+        needs_images,
+    )
+    .and_then(|contents| {
         let images =
             (needs_images && contents.image_bytes.is_some()).then(|| dir.join(IMAGES_FILE));
         let projects = write_projects(&state, &wanted, images.as_deref(), dir)?;
@@ -96,7 +117,10 @@ pub fn run(file: &BackupFile, names: &[String], output: &str) -> CliResult<Extra
         };
         volumes.push(ExtractedVolume {
             label: title,
-            directory: dir.join(relative),
+            directory: match &chosen[number][..] {
+                [path] if !path.is_empty() => dir.join(relative).join(path),
+                _ => dir.join(relative),
+            },
             totals: *totals,
         });
     }
@@ -135,73 +159,75 @@ fn write_projects(
     Ok(written)
 }
 
-/// Returns the directory of each wanted volume, by its number. Without `names`, all are wanted.
+/// Returns the wanted paths of each wanted volume, by its number. An empty path is all of it, and without `names` all
+/// volumes are wanted.
 fn choose(
+    source: &Source,
     volumes: &[SavedVolume],
     projects: &BTreeMap<&str, ProjectFiles>,
     names: &[String],
     file: &str,
-) -> CliResult<BTreeMap<usize, String>> {
-    let has_name =
-        |volume: &SavedVolume, name: &String| volume.title() == name.trim_end_matches('/');
-    if let Some(unknown) = names
-        .iter()
-        .filter(|name| !projects.contains_key(name.as_str()))
-        .find(|name| !volumes.iter().any(|volume| has_name(volume, name)))
-    {
-        return Err(
-            format!("{file} has no volume or path {unknown}: see `skep backup ls {file}`").into(),
-        );
+) -> CliResult<BTreeMap<usize, Vec<String>>> {
+    if names.is_empty() {
+        return Ok((0..volumes.len())
+            .map(|number| (number, vec![String::new()]))
+            .collect());
     }
-    let mut chosen: BTreeMap<usize, String> = BTreeMap::new();
-    for (number, volume) in volumes.iter().enumerate() {
-        if !names.is_empty() && !names.iter().any(|name| has_name(volume, name)) {
-            continue;
+    let mut chosen: BTreeMap<usize, Vec<String>> = BTreeMap::new();
+    for name in names {
+        let numbered = volumes.iter().enumerate();
+        let mut places: Vec<_> = numbered
+            .filter_map(|(number, volume)| Some((number, path_in(volume.title(), name)?)))
+            .collect();
+        if places.is_empty() && !projects.contains_key(name.as_str()) {
+            return Err(format!(
+                "{file} has no volume or path {name}: see `skep backup ls {file}`"
+            )
+            .into());
         }
-        let kind = if volume.bound.is_some() {
-            "paths"
-        } else {
-            "volumes"
-        };
-        let mut relative = format!("{kind}/{}", file_name(volume.title()));
-        if volumes
-            .iter()
-            .filter(|other| other.title() == volume.title())
-            .count()
-            > 1
-        {
-            relative += &format!(".from-{}", file_name(&volume.hostname));
+        if places.iter().any(|(_, path)| path.is_empty()) {
+            places.retain(|(_, path)| path.is_empty());
+        } else if !places.is_empty() {
+            places = having(source, places, name, file)?;
         }
-        if chosen
-            .values()
-            .any(|taken| taken.eq_ignore_ascii_case(&relative))
-        {
-            relative += &format!(".{number}");
+        for (number, path) in places {
+            chosen.entry(number).or_default().push(path.to_owned());
         }
-        chosen.insert(number, relative);
     }
     Ok(chosen)
 }
 
-/// Returns a name that every file system takes, and that is no `..`.
-fn file_name(title: &str) -> String {
-    const CHARS_MAX: usize = 150;
-    let trimmed = title.trim_start_matches(['/', '.']).chars().take(CHARS_MAX);
-    let plain = |letter: char| {
-        if letter.is_ascii_alphanumeric() || ".-".contains(letter) {
-            letter
-        } else {
-            '_'
-        }
-    };
-    Some(trimmed.map(plain).collect::<String>())
-        .filter(|name| !name.is_empty())
-        .unwrap_or_else(|| "_".to_owned())
+/// Returns those of the `places` that have the file or directory `name`, and fails if none has.
+fn having<'a>(
+    source: &Source,
+    places: Vec<(usize, &'a str)>,
+    name: &str,
+    file: &str,
+) -> CliResult<Vec<(usize, &'a str)>> {
+    let snapshot = source.snapshot().ok_or_else(|| {
+        format!(
+            "{} has no list of its files: name the whole volume or path in place of {name}",
+            source.path
+        )
+    })?;
+    let mut found = Vec::new();
+    for (number, path) in places {
+        found.extend(snapshot.has(number, path)?.then_some((number, path)));
+    }
+    if found.is_empty() {
+        let destination = file
+            .rsplit_once('#')
+            .map_or(file, |(destination, _)| destination);
+        let name = shell_word(name);
+        return Err(format!("{} has no {name}: `skep backup ls {destination} {name}` shows the backups that have it", source.path).into());
+    }
+    Ok(found)
 }
 
 /// With `is_whole`, it adds what `backup restore` needs to take the directory for the backup.
 fn write(
     backup: &Opened,
+    passphrase: &str,
     dir: &Path,
     directories: &BTreeMap<usize, String>,
     is_whole: bool,
@@ -228,7 +254,7 @@ fn write(
         targets.insert(*number, target);
     }
     let images = (is_whole || needs_images).then(|| dir.join(IMAGES_FILE));
-    let contents = Contents::read(backup, &targets, images.as_deref())?;
+    let contents = Contents::read(backup, &targets, images.as_deref(), is_whole)?;
     if is_whole {
         let mut directories = directories.clone();
         directories.retain(|number, _| contents.volumes.contains_key(number));
@@ -243,7 +269,8 @@ fn write(
             directories,
         };
         let listing = serde_json::to_vec_pretty(&extracted).map_err(|error| error.to_string())?;
-        fs::write(dir.join(STATE_FILE), &backup.state_file).map_err(unwritable)?;
+        let state = skep_backup::file::seal(backup.state.clone(), passphrase)?;
+        fs::write(dir.join(STATE_FILE), state).map_err(unwritable)?;
         fs::write(dir.join(LISTING_FILE), listing).map_err(unwritable)?;
     }
     Ok(contents)

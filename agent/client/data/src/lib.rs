@@ -17,6 +17,7 @@
 pub mod backup;
 pub mod contents;
 pub mod copies;
+mod export;
 pub mod extract;
 mod leader;
 mod leader_job;

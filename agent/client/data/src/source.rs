@@ -3,6 +3,7 @@
 
 use crate::nightly::stored::{Destination, Stored};
 use serde::{Deserialize, Serialize};
+use skep_backup::destination::Snapshot;
 use skep_backup::reader::{Locked, Opened, SharedSections};
 use skep_backup::sections::{Index, Section, Sections};
 use skep_bundle::passphrase::Passphrase;
@@ -170,7 +171,7 @@ impl Source {
     /// Starts at the backup's first section again.
     pub(crate) fn reopen(&self) -> CliResult<Opened> {
         if let Some(stored) = &self.stored {
-            return self.unlock(stored.lock(&self.meter)?);
+            return stored.open(&self.passphrase, &BTreeMap::new(), &self.meter);
         }
         if self.path == "-" {
             return Err(Exit::failure(
@@ -178,6 +179,11 @@ impl Source {
             ));
         }
         self.unlock(lock(&self.path, &self.meter)?)
+    }
+
+    /// Returns the backup if it is one with lists of its files.
+    pub(crate) fn snapshot(&self) -> Option<&Snapshot> {
+        self.stored.as_ref()?.snapshot.as_ref()
     }
 
     /// Only root can give files their owners, so a directory that another user wrote has lost them.

@@ -2,6 +2,7 @@
 //!
 //! Invariant: an output file gets its name only after the node has confirmed the archive.
 
+use crate::export::Export;
 use crate::restore::import::Import;
 use crate::source::BackupFile;
 use crate::{copies, points};
@@ -10,13 +11,10 @@ use skep_client::routes::volume_transfers::{ExportVolumeOptions, HolderOptions};
 use skep_console::draft::{self, Draft};
 use skep_console::exit::{CliResult, Exit};
 use skep_console::meter::Meter;
-use skep_console::{files, stdcopy, sys, term};
-use skep_types::volume_transfer::{DATA_STREAM, ExportStatus, Holder};
+use skep_console::{files, sys, term};
+use skep_types::volume_transfer::Holder;
 use std::fs::File;
-use std::io::{self, Read, Write};
-
-/// Maximum size of a frame. A node sends about 128 KiB in each.
-const FRAME_BYTES_MAX: usize = 4 << 20;
+use std::io::{self, Read};
 
 #[derive(Clone, Copy, Default)]
 pub struct ImportVolumeOptions<'a> {
@@ -119,16 +117,16 @@ pub fn export(client: &Client, options: &ExportOptions<'_>) -> CliResult<Exporte
     let mut meter = Meter::new(options.is_quiet);
     let received = match &draft {
         #[cfg(not(target_os = "linux"))]
-        Some(draft) => receive(&mut response, &mut &*draft.file, &mut meter),
+        Some(draft) => Export::new(&mut response, &mut meter).copy_to(&mut &*draft.file),
         #[cfg(target_os = "linux")]
         Some(draft) => {
             let mut writeback = skep_tree::Writeback::default();
             let file = std::sync::Arc::new(draft.file.try_clone()?);
-            receive(&mut response, &mut writeback.writer(&file), &mut meter)
+            Export::new(&mut response, &mut meter).copy_to(&mut writeback.writer(&file))
         }
         None => {
             let mut stdout = sys::unbuffered(io::stdout())?;
-            receive(&mut response, &mut stdout, &mut meter)
+            Export::new(&mut response, &mut meter).copy_to(&mut stdout)
         }
     };
     let bytes = meter.bytes();
@@ -141,38 +139,6 @@ pub fn export(client: &Client, options: &ExportOptions<'_>) -> CliResult<Exporte
         bytes,
         pause_ms,
     })
-}
-
-/// Returns the pause in milliseconds. Writes only whole frames, which end where any tar notices a
-/// cut.
-pub(crate) fn receive(
-    from: &mut impl Read,
-    to: &mut dyn Write,
-    meter: &mut Meter,
-) -> Result<u64, String> {
-    let lost = |error: io::Error| format!("the connection was lost ({error}): export again");
-    loop {
-        let frame = stdcopy::next_frame(from).map_err(lost)?;
-        let frame = frame.ok_or_else(|| lost(io::ErrorKind::UnexpectedEof.into()))?;
-        if frame.length > FRAME_BYTES_MAX {
-            return Err(format!("the daemon sent a frame of {} bytes", frame.length));
-        }
-        let mut bytes = vec![0; frame.length];
-        from.read_exact(&mut bytes).map_err(lost)?;
-        if frame.stream == DATA_STREAM {
-            to.write_all(&bytes).map_err(|error| {
-                format!("cannot write the archive: {}", files::error_text(&error))
-            })?;
-            meter.advance(bytes.len() as u64);
-            continue;
-        }
-        match serde_json::from_slice::<ExportStatus>(&bytes) {
-            Ok(status) if !status.error.is_empty() => return Err(status.error),
-            Ok(status) if status.done => return Ok(status.pause_ms),
-            Ok(status) => meter.set(&status.status, status.current, status.total),
-            Err(error) => return Err(format!("invalid progress from daemon: {error}")),
-        }
-    }
 }
 
 /// Fills a volume from a tar archive.

@@ -7,19 +7,21 @@ use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use crate::images::blocking_io::{BodyReader, stream_writes};
+use rustix::fs::StatVfs;
 use skep_backend::System;
-use skep_backup::destination::{Directory, Files as _};
+use skep_backup::destination::{Directory, FILE_BYTES_MAX, Files as _};
 use skep_base::error::{Error, Result};
 use skep_base::files::resolve_symlinks;
 use skep_base::mount_check::Mounts;
 use skep_base::threads::unblock;
 use skep_types::nightly::{BackupDirectory, DIRECTORY_PATH, FILE_PATH};
-use std::io;
+use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 /// With this file in a directory, the owner allows backups there although it is on no disk.
 const CONSENT_FILE: &str = ".skep-without-disk";
+const READ_BYTES: usize = 256 << 10;
 const TMPFS_MAGIC: i128 = 0x0102_1994;
 
 pub(crate) fn routes<B: System>(router: &mut Router<B>) {
@@ -116,7 +118,18 @@ async fn describe<B: System>(call: Call<B>) -> Result<Reply> {
         let has_backups = Directory::new(&place.path).has_backups().map_err(failed)?;
         let mounts = Mounts::read();
         let disk = mounts.mount_point_of(&place.path);
+        let space = place
+            .path
+            .ancestors()
+            .find_map(|path| rustix::fs::statvfs(path).ok());
+        let bytes = |blocks: fn(&StatVfs) -> u64| {
+            space
+                .as_ref()
+                .map_or(0, |space| blocks(space).saturating_mul(space.f_frsize))
+        };
         Ok::<_, Error>(BackupDirectory {
+            disk_bytes: bytes(|space| space.f_blocks),
+            free_bytes: bytes(|space| space.f_bavail),
             path: place.path.display().to_string(),
             disk: disk
                 .map(|disk| disk.display().to_string())
@@ -146,7 +159,16 @@ async fn read<B: System>(call: Call<B>) -> Result<Reply> {
     if call.query.flag("probe") {
         return Ok(response::binary(Vec::new()));
     }
-    let chunks = stream_writes(move |to| io::copy(&mut file, to).map(drop).map_err(failed));
+    let offset = call.query.number("offset")?.map_or(0, i64::unsigned_abs);
+    let length = call
+        .query
+        .number("length")?
+        .map_or(FILE_BYTES_MAX, i64::unsigned_abs);
+    let chunks = stream_writes(move |to| {
+        file.seek(SeekFrom::Start(offset)).map_err(failed)?;
+        let mut part = io::BufReader::with_capacity(READ_BYTES, file.take(length));
+        io::copy(&mut part, to).map(drop).map_err(failed)
+    });
     Ok(response::streaming("application/octet-stream", chunks))
 }
 

@@ -10,7 +10,7 @@ use skep_base::reactor::Timer;
 use skep_base::threads::spawn;
 use skep_control::engine::{Request, View};
 use skep_control::nightly::{self, Pace};
-use skep_model::nightly::{Night, NightlyBackup, NightlyRequest};
+use skep_model::nightly::{Night, NightlyBackup, NightlyRequest, Schedule};
 use skep_model::site::Site;
 use skep_provision::flags::Flags;
 use skep_types::nightly::{NIGHT_COMMAND, NightJob};
@@ -43,7 +43,8 @@ async fn run(engine: EngineHandle, socket: Result<String, String>) {
         while let Some(look) = engine.view(Look::take).await {
             let seen = look.version;
             let changed = || engine.wait_for(move |view| (version(view) != seen).then_some(()));
-            if pace.is_due(&look.record, monotonic(), look.time) {
+            // The version to which this node may yet fall back could not read the backup.
+            if !crate::upgrade::is_on_trial() && pace.is_due(&look.record, monotonic(), look.time) {
                 let begun = async { Some(boot_loop::begin("the nightly backup").await) };
                 let called_off = async {
                     changed().await;
@@ -93,8 +94,12 @@ impl Look {
             socket: socket?,
             fleet: self.fleet.clone(),
             schedule: self.record.next().cloned().unwrap_or_default(),
-            proxy: String::new(),
+            ..NightJob::default()
         };
+        if self.record.schedule.as_ref().map(Schedule::location) == Some(job.schedule.location()) {
+            job.newest.clone_from(&self.record.newest);
+            job.accepted.clone_from(&self.record.accepted);
+        }
         if job.schedule.is_ordered {
             let site = self.site.as_ref().ok_or("this fleet is no longer a site")?;
             job.schedule.passphrase = skep_channel::backup_passphrases(site)?

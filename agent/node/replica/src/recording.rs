@@ -1,12 +1,14 @@
 //! Saves one instant of several volumes as a stream, without a copy on their disk. The stream is
 //! what a primary sends in its first round to a replica, so replaying it gives that replica.
-//! `skep-backup` reads it.
+//! `skep-backup` reads it. With a basis, it lacks what the receiver has from an earlier one.
 
 use crate::manifest::Mark;
 use crate::wire::{self, Reply, Request, Summary};
 use crate::{Check, Outcome, Pause, Progress, RoundError, Source, send_round};
+use skep_model::backup::RecordingBasis;
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
+use std::sync::Arc;
 
 /// Passes the primary's frames on, and replies as an empty replica would.
 struct Recorder<'a> {
@@ -67,6 +69,7 @@ impl Read for Recorder<'_> {
 /// Writes a recording of the sources, whose state directories must be new.
 pub fn record_round(
     sources: &mut [Source],
+    basis: RecordingBasis,
     output: &mut dyn Write,
     pause: &mut dyn Pause,
 ) -> Result<Outcome, RoundError> {
@@ -75,8 +78,9 @@ pub fn record_round(
         partial: Vec::new(),
         replies: VecDeque::new(),
     };
+    let basis = Arc::new(basis);
     for source in &mut *sources {
-        source.is_recorded = true;
+        source.basis = Some(basis.clone());
     }
     let progress = Progress::default();
     send_round(sources, &mut recorder, pause, Check::Timestamps, &progress)

@@ -65,6 +65,12 @@ pub(crate) enum Change {
         offset: u64,
         blocks: u8,
     },
+    /// Only in a recording: the chunk at `offset` is the piece at this position of the basis.
+    Known {
+        id: Id,
+        offset: u64,
+        position: u32,
+    },
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -4,6 +4,8 @@
 
 pub mod destination;
 pub mod file;
+pub mod images;
+mod produced;
 pub mod reader;
 pub mod restore;
 pub mod sections;

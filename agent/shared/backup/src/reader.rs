@@ -19,8 +19,6 @@ pub struct Locked {
 }
 
 pub struct Opened {
-    /// The state as a backup of version 1, which is still encrypted.
-    pub state_file: Vec<u8>,
     pub state: Vec<u8>,
     /// It was made with volumes, even if there were none.
     pub has_volumes: bool,
@@ -83,7 +81,6 @@ impl Locked {
             }
         };
         Ok(Opened {
-            state_file: self.file,
             state,
             has_volumes: self.rest == Rest::Sections,
             index,
@@ -224,10 +221,24 @@ impl SharedSections {
             Err(error) => Err(unreadable(&self.path, &error)),
         }
     }
+
+    /// Returns true if the current section has failed because of what is stored, so that no further attempt would help.
+    pub fn is_damaged(&self) -> bool {
+        let rest = lock(&self.sections).skip_rest();
+        rest.is_err_and(|error| {
+            matches!(
+                error.kind(),
+                io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof
+            )
+        })
+    }
 }
 
-fn unreadable(path: &str, error: &io::Error) -> String {
+pub fn unreadable(path: &str, error: &io::Error) -> String {
     match error.kind() {
+        io::ErrorKind::InvalidData if error.get_ref().is_some() => {
+            format!("{path} is damaged: {error}: use another backup")
+        }
         io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
             format!("{path} is truncated or damaged: use another copy")
         }

@@ -57,6 +57,50 @@ impl Index {
         }
         volumes
     }
+
+    /// Returns the directory of each volume, in a snapshot and in an extracted backup.
+    pub fn directories(&self) -> Vec<String> {
+        let mut all: Vec<String> = Vec::new();
+        for (number, volume) in self.volumes.iter().enumerate() {
+            let kind = if volume.bound.is_some() {
+                "paths"
+            } else {
+                "volumes"
+            };
+            let mut relative = format!("{kind}/{}", file_name(volume.title()));
+            let namesakes = self
+                .volumes
+                .iter()
+                .filter(|other| other.title() == volume.title());
+            if namesakes.count() > 1 {
+                relative += &format!(".from-{}", file_name(&volume.hostname));
+            }
+            while all
+                .iter()
+                .any(|taken| taken.eq_ignore_ascii_case(&relative))
+            {
+                relative += &format!(".{number}");
+            }
+            all.push(relative);
+        }
+        all
+    }
+}
+
+/// Returns a name that every file system takes, and that is no `..`.
+pub fn file_name(title: &str) -> String {
+    const CHARS_MAX: usize = 150;
+    let trimmed = title.trim_start_matches(['/', '.']).chars().take(CHARS_MAX);
+    let plain = |letter: char| {
+        if letter.is_ascii_alphanumeric() || ".-".contains(letter) {
+            letter
+        } else {
+            '_'
+        }
+    };
+    Some(trimmed.map(plain).collect::<String>())
+        .filter(|name| !name.is_empty())
+        .unwrap_or_else(|| "_".to_owned())
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use skep_model::WallTime;
-use skep_model::nightly::{Night, Schedule};
+use skep_model::nightly::{Night, Risk, Schedule, Settings};
 use std::collections::BTreeSet;
 
 /// `GET` returns a [`ScheduleStatus`]. `POST` takes a [`ScheduleChange`], and returns the same.
@@ -11,7 +11,7 @@ pub const SCHEDULE_PATH: &str = "/skep/v1/swarm/backup/schedule";
 pub const DIRECTORY_PATH: &str = "/skep/v1/backups/directory";
 /// `GET`, `POST` and `DELETE` act on the file `name` among the backups in `dir`. A change needs a
 /// mounted disk, and any request with `disk` needs it at that mount point. `GET` has the status 204 if
-/// there is no such file, and with `probe` no content.
+/// there is no such file, and with `probe` no content. `offset` and `length` ask for a part.
 pub const FILE_PATH: &str = "/skep/v1/backups/file";
 /// `GET` returns the [`ImageOutline`] of the image `name`.
 pub const OUTLINE_PATH: &str = "/skep/v1/swarm/backup/outline";
@@ -30,6 +30,8 @@ pub enum ScheduleChange {
     Set(Schedule),
     Now,
     Off,
+    Adjust(Settings),
+    Accept,
     /// Offers the schedule in a backup of the fleet with this ID.
     Adopt {
         schedule: Schedule,
@@ -51,6 +53,9 @@ pub struct ScheduleStatus {
     pub last: Option<Night>,
     /// When the last complete backup ended, or else when the schedule was set.
     pub current_at: WallTime,
+    /// A leader of 0.5.0 has none.
+    pub settings: Option<Settings>,
+    pub risks: Vec<Risk>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -65,6 +70,9 @@ pub struct BackupDirectory {
     pub refusal: Option<String>,
     /// Why backups there may be lost together with the data.
     pub warning: Option<String>,
+    /// The size of its disk, and how much of that is free. Both are 0 if they are unknown.
+    pub disk_bytes: u64,
+    pub free_bytes: u64,
 }
 
 /// What the archive of one image has, without reading it.
@@ -83,6 +91,9 @@ pub struct NightJob {
     pub socket: String,
     pub fleet: String,
     pub schedule: Schedule,
+    /// As in [`skep_model::nightly::NightlyBackup`], if this destination has had the earlier nights.
+    pub newest: String,
+    pub accepted: String,
     /// Empty if the environment chooses one.
     pub proxy: String,
 }

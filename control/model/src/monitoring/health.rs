@@ -52,6 +52,7 @@ pub enum Kind {
     RestoreUnfinished,
     NightlyBackupFailed,
     NightlyBackupPaused,
+    NightlyBackupAtRisk,
     BootLoop,
     ImageOutdated,
     UpdateStalled,
@@ -63,7 +64,7 @@ pub enum Kind {
 
 impl Kind {
     /// Every kind that a swarm finds in itself.
-    pub const ALL: [Self; 42] = [
+    pub const ALL: [Self; 43] = [
         Self::NoQuorum,
         Self::NodeDown,
         Self::DiskReadOnly,
@@ -103,6 +104,7 @@ impl Kind {
         Self::RestoreUnfinished,
         Self::NightlyBackupFailed,
         Self::NightlyBackupPaused,
+        Self::NightlyBackupAtRisk,
         Self::BootLoop,
         Self::ImageOutdated,
         Self::UpdateStalled,
@@ -155,6 +157,7 @@ impl Kind {
             | Self::RestoreUnfinished
             | Self::NightlyBackupFailed
             | Self::NightlyBackupPaused
+            | Self::NightlyBackupAtRisk
             | Self::BootLoop
             | Self::ImageOutdated
             | Self::UpdateStalled

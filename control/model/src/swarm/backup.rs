@@ -145,6 +145,26 @@ impl SavedVolume {
     }
 }
 
+/// A nightly backup cuts each file at the multiples of this many bytes.
+pub const PIECE_BYTES: usize = 256 << 10;
+/// The most stamps, and the most pieces, of a [`RecordingBasis`]. The pieces stand for up to 512 GiB.
+pub const BASIS_ENTRIES_MAX: usize = 2 << 20;
+
+/// What the receiver of a recording has already. Both lists are sorted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordingBasis {
+    /// A file that still has one of these stamps is unchanged, and is not read.
+    pub stamps: Vec<u64>,
+    /// The start of each piece's SHA-256. Such a piece is named by its position here, and not sent.
+    pub pieces: Vec<[u8; 16]>,
+}
+
+impl RecordingBasis {
+    pub fn shorten(sha256: &[u8]) -> [u8; 16] {
+        sha256.first_chunk().copied().unwrap_or_default()
+    }
+}
+
 /// Returns the name under which a backup has a path. It is valid for a volume.
 pub fn name_of_path(path: &str) -> String {
     /// Leaves room for the rest within the limit of a replica's name.

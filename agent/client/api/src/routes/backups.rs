@@ -75,6 +75,7 @@ impl Client {
         node: &NodeId,
         volumes: &[&SavedVolume],
         max_pause_ms: i64,
+        basis: Option<skep_model::backup::RecordingBasis>,
     ) -> RequestResult<Response> {
         let mut query = Query::new()
             .with("node", node.as_str())
@@ -85,10 +86,17 @@ impl Client {
                 None => query.with("name", &volume.name),
             };
         }
+        let path = query.append_to(RECORDING_PATH);
+        let Some(basis) = basis else {
+            return self.request(Method::GET, &path, RequestBody::Empty);
+        };
+        let bytes = postcard::to_vec(&basis)
+            .map_err(|error| crate::RequestError::local(error.to_string()))?;
+        drop(basis);
         self.request(
-            Method::GET,
-            &query.append_to(RECORDING_PATH),
-            RequestBody::Empty,
+            Method::POST,
+            &path,
+            RequestBody::Tar(Box::new(std::io::Cursor::new(bytes))),
         )
     }
 

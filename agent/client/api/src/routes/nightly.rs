@@ -42,19 +42,36 @@ impl Client {
         self.get_as(&Query::new().with("dir", path).append_to(DIRECTORY_PATH))
     }
 
-    /// Returns `None` if there is no such file. With `only_probes`, the response has no content.
+    pub fn has_backup_file(&self, file: &BackupFilePath<'_>) -> RequestResult<bool> {
+        self.get_backup_file(file.query().flag("probe", true))
+            .map(|file| file.is_some())
+    }
+
+    /// Returns `None` if there is no such file.
     pub fn read_backup_file(
         &self,
         file: &BackupFilePath<'_>,
-        only_probes: bool,
+        offset: u64,
+        length: u64,
     ) -> RequestResult<Option<Response>> {
-        let query = file.query().flag("probe", only_probes);
+        self.get_backup_file(
+            file.query()
+                .with("offset", offset.to_string())
+                .with("length", length.to_string()),
+        )
+    }
+
+    fn get_backup_file(&self, query: Query) -> RequestResult<Option<Response>> {
         let response = self.get_stream(&query.append_to(FILE_PATH))?;
         Ok(Some(response).filter(|response| response.inner.status() != StatusCode::NO_CONTENT))
     }
 
-    pub fn write_backup_file(&self, file: &BackupFilePath<'_>, bytes: &[u8]) -> RequestResult<()> {
-        let body = RequestBody::Tar(Box::new(Cursor::new(bytes.to_vec())));
+    pub fn write_backup_file(
+        &self,
+        file: &BackupFilePath<'_>,
+        bytes: Vec<u8>,
+    ) -> RequestResult<()> {
+        let body = RequestBody::Tar(Box::new(Cursor::new(bytes)));
         self.request(Method::POST, &file.query().append_to(FILE_PATH), body)
             .map(drop)
     }

@@ -17,9 +17,8 @@ use skep_data::omissions;
 use skep_data::restore::{RestoreOptions, Restored};
 use skep_units::shell_word;
 
-/// The default and the maximum of `--max-pause`. A recording uses no longer pause.
-const PAUSE_MS_DEFAULT: i64 = 5_000;
-const PAUSE_MS_MAX: i64 = 90_000;
+/// The default of `--max-pause`.
+const PAUSE_MS_DEFAULT: u32 = 5_000;
 
 const PASSPHRASE_FLAG: &str =
     ". passphrase-file string Read the passphrase from this file, not from standard input";
@@ -53,9 +52,9 @@ o output string File to write, or - for standard output (default: a new skep-DAT
     ),
     Command::new(
         &["backup ls", "backup list"],
-        "[OPTIONS] FILE|DEST[#NAME]",
-        "List the projects, volumes and paths in a backup",
-        Arity::Exactly(1),
+        "[OPTIONS] FILE|DEST[#NAME] [VOLUME[/PATH]]",
+        "List the projects, volumes and paths in a backup, the files in one of them, or the backups of one file",
+        Arity::Between(1, 2),
         &[
             ". format string Format output using a template, table TEMPLATE, or json",
             PASSPHRASE_FLAG,
@@ -73,7 +72,7 @@ o output string File to write, or - for standard output (default: a new skep-DAT
     ),
     Command::new(
         &["backup extract"],
-        "[OPTIONS] FILE|DEST[#NAME] [VOLUME|PATH|PROJECT...]",
+        "[OPTIONS] FILE|DEST[#NAME] [VOLUME[/PATH]|PATH|PROJECT...]",
         "Write the files of a backup into a new directory",
         Arity::AtLeast(1),
         &[
@@ -119,18 +118,10 @@ fn backup_options(flags: &Flags, output: &str) -> CliResult<BackupOptions> {
         passphrase: opts::passphrase::source(flags),
         with_images: flags.bool("with-images"),
         with_volumes: flags.bool("with-volumes"),
-        max_pause_ms: max_pause_ms(flags)?,
+        max_pause_ms: opts::backup::max_pause_ms(flags)?
+            .unwrap_or(PAUSE_MS_DEFAULT)
+            .into(),
     })
-}
-
-fn max_pause_ms(flags: &Flags) -> CliResult<i64> {
-    let Some(nanos) = flags.duration("max-pause") else {
-        return Ok(PAUSE_MS_DEFAULT);
-    };
-    match nanos / 1_000_000 {
-        millis @ 1..=PAUSE_MS_MAX => Ok(millis),
-        _ => Err(Exit::failure("--max-pause must be between 1ms and 90s")),
-    }
 }
 
 /// Returns a name with the time, which no file in the current directory has.
@@ -200,9 +191,12 @@ fn describe(totals: Totals) -> String {
 
 fn list(inv: &Invocation) -> CliResult {
     let mut file = opts::backup::file(&inv.flags, &inv.operands[0]);
+    if let Some(operand) = inv.operands.get(1) {
+        return super::backup_files::list(inv, &file, operand);
+    }
     file.is_quiet = inv.flags.bool("quiet");
     file.lists_all = !file.is_quiet;
-    let (backup, contents) = contents::read(&file)?;
+    let (backup, contents) = contents::read(&file, false)?;
     let row = |kind: &str, name: &str, node: &str, content: String, saved_at: String| {
         Row::new()
             .with("Type", kind)
@@ -286,7 +280,7 @@ fn list(inv: &Invocation) -> CliResult {
 fn verify(inv: &Invocation) -> CliResult {
     let file = opts::backup::file(&inv.flags, &inv.operands[0]);
     let path = &file.path;
-    let (backup, contents) = contents::read(&file)?;
+    let (backup, contents) = contents::read(&file, true)?;
     decode(&backup)?;
     omissions::print(&backup.index, None);
     let gaps = contents.gaps(&backup);
@@ -334,6 +328,12 @@ fn extract(inv: &Invocation) -> CliResult {
             volume.directory.display(),
             describe(volume.totals)
         ))?;
+        if volume.totals.without_attributes > 0 {
+            notices::warn(format!(
+                "{} files of {label} lack the extended attributes or ACLs that this disk cannot store",
+                volume.totals.without_attributes
+            ));
+        }
         if volume.totals.skipped > 0 {
             notices::warn(format!(
                 "{} devices, pipes or links of {label} were left out: only root on Linux can create them all",

@@ -3,6 +3,7 @@
 mod access;
 mod alert;
 mod backup;
+mod backup_files;
 mod backup_schedule;
 mod bundle;
 mod card;

@@ -2,7 +2,7 @@
 
 use crate::args::flags::Flags;
 use crate::opts::passphrase;
-use skep_console::exit::CliResult;
+use skep_console::exit::{CliResult, Exit};
 use skep_data::restore::SwarmRestoreOptions;
 use skep_data::source::BackupFile;
 use skep_model::nightly::without_credentials;
@@ -31,6 +31,19 @@ pub(crate) fn file(flags: &Flags, path: &str) -> BackupFile {
         passphrase: passphrase::source(flags),
         is_quiet: false,
     }
+}
+
+/// Returns the value of `--max-pause`, if it is given.
+pub(crate) fn max_pause_ms(flags: &Flags) -> CliResult<Option<u32>> {
+    let in_range = |nanos: i64| {
+        u32::try_from(nanos / 1_000_000)
+            .ok()
+            .filter(|millis| (1..=3_600_000).contains(millis))
+    };
+    let checked = |nanos| {
+        in_range(nanos).ok_or_else(|| Exit::failure("--max-pause must be between 1ms and 1h"))
+    };
+    flags.duration("max-pause").map(checked).transpose()
 }
 
 pub(crate) fn swarm_restore(flags: &Flags) -> CliResult<SwarmRestoreOptions> {

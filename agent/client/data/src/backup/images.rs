@@ -1,6 +1,6 @@
 //! Moves the swarm's images into a backup.
 
-use super::BackupOptions;
+use super::Scope;
 use skep_client::Client;
 use skep_console::exit::CliResult;
 use skep_console::notices;
@@ -10,23 +10,19 @@ use std::collections::BTreeSet;
 
 /// The images that the manager has ready for a backup.
 #[derive(Default)]
-pub(super) struct Gathered {
-    pub(super) digests: BTreeSet<String>,
+pub(crate) struct Gathered {
+    pub(crate) digests: BTreeSet<String>,
     /// The services whose current image no node has for any architecture, or could not be fetched.
-    pub(super) incomplete: BTreeSet<String>,
-    pub(super) has_only_project_files: bool,
+    pub(crate) incomplete: BTreeSet<String>,
+    pub(crate) has_only_project_files: bool,
 }
 
 /// Lists the images that the backup of this `state` takes.
-pub(super) fn list(
-    client: &Client,
-    options: &BackupOptions,
-    state: &[u8],
-) -> CliResult<Vec<ImageCopies>> {
-    if options.with_images {
+pub(crate) fn list(client: &Client, scope: Scope, state: &[u8]) -> CliResult<Vec<ImageCopies>> {
+    if scope.with_images {
         return Ok(client.backup_images()?);
     }
-    if !options.with_volumes {
+    if !scope.with_volumes {
         return Ok(Vec::new());
     }
     // The files of a project from a laptop are images that no registry has, so they count as data.
@@ -51,11 +47,7 @@ pub(super) fn list(
 }
 
 /// Makes the manager fetch the images that it lacks, and warns of those that it cannot get.
-pub(super) fn gather(
-    client: &Client,
-    options: &BackupOptions,
-    images: &[ImageCopies],
-) -> CliResult<Gathered> {
+pub(crate) fn gather(client: &Client, scope: Scope, images: &[ImageCopies]) -> Gathered {
     let mut digests = BTreeSet::new();
     let mut found = BTreeSet::new();
     let mut incomplete = BTreeSet::new();
@@ -87,9 +79,9 @@ pub(super) fn gather(
         .iter()
         .filter(|image| image.is_current && !found.contains(&image.image));
     incomplete.extend(missing.map(|image| image.service.clone()));
-    Ok(Gathered {
+    Gathered {
         digests,
         incomplete,
-        has_only_project_files: !options.with_images,
-    })
+        has_only_project_files: !scope.with_images,
+    }
 }

@@ -1,13 +1,13 @@
 //! Writes a backup of the swarm.
 
-mod images;
+pub(crate) mod images;
 mod superseded;
-mod volumes;
+pub(crate) mod volumes;
 
 pub(crate) use volumes::down_stacks;
 
 use skep_backup::file as backup_file;
-use skep_backup::sections::{Index, SectionWriter};
+use skep_backup::sections::SectionWriter;
 use skep_backup::stream::Frames;
 use skep_bundle::passphrase::Passphrase;
 use skep_client::Client;
@@ -19,7 +19,6 @@ use skep_console::prompt;
 use skep_model::backup::CompleteBackup;
 use skep_project::PassphraseSource;
 use skep_types::backup::Inventory;
-use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IsTerminal as _, Read as _, Write};
 use std::path::Path;
 
@@ -44,119 +43,51 @@ impl BackupOptions {
     }
 }
 
-/// Where a backup goes.
-pub(crate) trait Target {
-    /// Returns what messages call it.
-    fn name(&self) -> String;
-    /// Returns the operand of `backup restore` for what `close` has kept, without credentials. It is
-    /// empty for standard output.
-    fn location(&self) -> String;
-    fn passphrase(&self) -> CliResult<String>;
-    /// Returns true if `close` stores the images, and the stream is to lack their section.
-    fn stores_images_apart(&self) -> bool;
-    fn open(&mut self) -> io::Result<&mut dyn Write>;
-    /// Keeps what was written. Fails unless that is a complete backup.
-    fn close(&mut self, written: &Written<'_>) -> CliResult;
+/// What a backup has beside the swarm's state.
+#[derive(Clone, Copy)]
+pub(crate) struct Scope {
+    pub(crate) with_images: bool,
+    pub(crate) with_volumes: bool,
 }
 
-/// A backup whose stream has ended.
-pub(crate) struct Written<'a> {
-    pub(crate) index: &'a Index,
-    /// The bytes in each volume that its node could measure, by its number.
-    pub(crate) sizes: &'a BTreeMap<usize, u64>,
-    /// The digests of its images.
-    pub(crate) images: &'a BTreeSet<String>,
-    /// The labels of the volumes that it lacks.
-    pub(crate) lacking: &'a [String],
-    /// The images that it lacks.
-    gaps: &'a [String],
-    passphrase: &'a str,
+/// What a backup should have, and lacks.
+pub(crate) struct Gaps {
+    volumes: Vec<String>,
+    pub(crate) images: Vec<String>,
 }
 
-impl Written<'_> {
-    /// Returns what it lacks, unless it is complete.
-    pub(crate) fn lack(&self) -> Option<String> {
-        let mut gaps = Vec::new();
-        if !self.lacking.is_empty() {
-            let names = self.lacking.join(", ");
-            gaps.push(format!("these volumes: {names}: see the reasons above"));
+impl Gaps {
+    /// Returns those that are known before any volume is read, and warns of them.
+    pub(crate) fn of(images: &images::Gathered, inventory: Option<&Inventory>) -> Self {
+        let services: Vec<&str> = images.incomplete.iter().map(String::as_str).collect();
+        let of_services = (!services.is_empty())
+            .then(|| format!("the images of these services: {}", services.join(", ")));
+        Self {
+            volumes: inventory.map(volumes::doubts).unwrap_or_default(),
+            images: Vec::from_iter(of_services),
         }
-        let images = self.gaps.iter();
-        gaps.extend(images.map(|gap| format!("{gap}: load or prefetch them")));
+    }
+
+    /// Returns `None` if the backup is complete.
+    pub(crate) fn describe(&self) -> Option<String> {
+        let mut gaps = Vec::new();
+        if !self.volumes.is_empty() {
+            gaps.push(format!(
+                "these volumes: {}: see the reasons above",
+                self.volumes.join(", ")
+            ));
+        }
+        gaps.extend(
+            self.images
+                .iter()
+                .map(|gap| format!("{gap}: load or prefetch them")),
+        );
         (!gaps.is_empty()).then(|| gaps.join("; and "))
     }
 }
 
-/// A file, or standard output.
-struct FileTarget<'a> {
-    options: &'a BackupOptions,
-    draft: Option<Draft>,
-    sink: Box<dyn Write>,
-}
-
-impl Target for FileTarget<'_> {
-    fn name(&self) -> String {
-        self.options.output.clone()
-    }
-
-    fn location(&self) -> String {
-        let output = self.options.output.as_str();
-        match std::path::absolute(output) {
-            Ok(file) if output != "-" => file.display().to_string(),
-            _ => String::new(),
-        }
-    }
-
-    fn passphrase(&self) -> CliResult<String> {
-        new_passphrase(&self.options.passphrase)
-    }
-
-    fn stores_images_apart(&self) -> bool {
-        false
-    }
-
-    fn open(&mut self) -> io::Result<&mut dyn Write> {
-        let output = self.options.output.as_str();
-        let draft = (output != "-").then(|| Draft::create(Path::new(output), draft::PRIVATE));
-        self.draft = draft.transpose()?;
-        self.sink = match &self.draft {
-            Some(draft) => Box::new(draft.file.try_clone()?),
-            None => Box::new(skep_console::sys::unbuffered(io::stdout())?),
-        };
-        Ok(&mut self.sink)
-    }
-
-    fn close(&mut self, written: &Written<'_>) -> CliResult {
-        let output = self.options.output.as_str();
-        let unwritable = |error| volumes::write_error(output, &error);
-        if let Some(gaps) = written.lack() {
-            return Err(keep_incomplete(self.draft.take(), output, &gaps));
-        }
-        if let Some(draft) = self.draft.take() {
-            let passphrase = Passphrase::new(written.passphrase.as_bytes());
-            superseded::keep(output, &draft.file, &passphrase).map_err(unwritable)?;
-            draft.publish().map_err(unwritable)?;
-        }
-        Ok(())
-    }
-}
-
-/// Fails unless the backup is complete.
-pub fn create(client: &Client, options: &BackupOptions) -> CliResult {
-    let mut file = FileTarget {
-        options,
-        draft: None,
-        sink: Box::new(io::sink()),
-    };
-    write(client, options, &mut file)
-}
-
-pub(crate) fn write(
-    client: &Client,
-    options: &BackupOptions,
-    target: &mut dyn Target,
-) -> CliResult {
-    let output = &target.name();
+/// Returns the swarm's state, and whether a leader has confirmed it.
+pub(crate) fn download_state(client: &Client) -> CliResult<(Vec<u8>, bool)> {
     let StateDownload { body, is_confirmed } = client.download_swarm_state()?;
     let mut state = Vec::new();
     let mut body = body.take(backup_file::BYTES_MAX);
@@ -164,10 +95,24 @@ pub(crate) fn write(
     if body.limit() == 0 {
         return Err(Exit::failure("the daemon's backup is too large to restore"));
     }
-    let needed = images::list(client, options, &state)?;
-    let passphrase = target.passphrase()?;
+    if !is_confirmed {
+        notices::warn("no leader confirmed that this manager has the latest changes");
+    }
+    Ok((state, is_confirmed))
+}
+
+/// Fails unless the backup is complete.
+pub fn create(client: &Client, options: &BackupOptions) -> CliResult {
+    let output = options.output.as_str();
+    let scope = Scope {
+        with_images: options.with_images,
+        with_volumes: options.with_volumes,
+    };
+    let (state, is_confirmed) = download_state(client)?;
+    let needed = images::list(client, scope, &state)?;
+    let passphrase = new_passphrase(&options.passphrase)?;
     let file = backup_file::seal(state, &passphrase)?;
-    let images = images::gather(client, options, &needed)?;
+    let images = images::gather(client, scope, &needed);
     let inventory = options
         .with_volumes
         .then(|| volumes::list(client))
@@ -178,30 +123,25 @@ pub(crate) fn write(
             "failed to copy the images, so {output} was not written: {error}: see \"skep doctor\""
         ))
     };
-    let has_images = !images.digests.is_empty() && !target.stores_images_apart();
-    let mut sink = target.open().map_err(unwritable)?;
-    let to = &mut sink;
-    let mut gaps = Vec::new();
-    if !images.incomplete.is_empty() {
-        let services: Vec<&str> = images.incomplete.iter().map(String::as_str).collect();
-        gaps.push(format!(
-            "the images of these services: {}",
-            services.join(", ")
-        ));
-    }
-    let mut index = Index::default();
-    let mut lacking = Vec::new();
-    let data = inventory.as_ref().map(Inventory::saved_data);
-    let sizes = inventory.as_ref().map(volumes::sizes).unwrap_or_default();
-    if let Some(inventory) = inventory {
+    let draft = (output != "-").then(|| Draft::create(Path::new(output), draft::PRIVATE));
+    let draft = draft.transpose().map_err(unwritable)?;
+    let sink = draft.as_ref().map_or_else(
+        || skep_console::sys::unbuffered(io::stdout()),
+        |draft| draft.file.try_clone(),
+    );
+    let to = &mut sink.map_err(unwritable)?;
+    let has_images = !images.digests.is_empty();
+    let mut gaps = Gaps::of(&images, inventory.as_ref());
+    if let Some(inventory) = &inventory {
         let frames = Frames::create_for_sections(to, &file, &passphrase).map_err(unwritable)?;
-        let doubts = volumes::doubts(&inventory);
-        index = volumes::index(&inventory, &images, [&doubts[..], &gaps].concat());
+        let index = volumes::index(inventory, &images, &gaps);
         crate::omissions::print(&index, None);
         let mut sections = SectionWriter::new(frames.writer(to), &index).map_err(unwritable)?;
-        lacking = volumes::write(client, &inventory, options.max_pause_ms, &mut sections)
-            .map_err(unwritable)?;
-        lacking.extend(doubts);
+        let max_pause_ms = options.max_pause_ms;
+        volumes::save(inventory, &mut gaps, &mut |part, meter| {
+            volumes::write_part(client, part, max_pause_ms, &mut sections, meter)
+        })
+        .map_err(unwritable)?;
         if has_images {
             let mut archive = client.download_backup_images(&images.digests)?;
             volumes::write_images(&mut archive, &mut sections).map_err(copy_failed)?;
@@ -214,20 +154,22 @@ pub(crate) fn write(
     } else {
         to.write_all(&file).map_err(unwritable)?;
     }
-    if !is_confirmed {
-        notices::warn("no leader confirmed that this manager has the latest changes");
+    if let Some(lack) = gaps.describe() {
+        return Err(keep_incomplete(draft, output, &lack));
     }
-    target.close(&Written {
-        index: &index,
-        sizes: &sizes,
-        images: &images.digests,
-        lacking: &lacking,
-        gaps: &gaps,
-        passphrase: &passphrase,
-    })?;
+    let mut target = String::new();
+    if let Some(draft) = draft {
+        superseded::keep(output, &draft.file, &Passphrase::new(passphrase.as_bytes()))
+            .map_err(unwritable)?;
+        draft.publish().map_err(unwritable)?;
+        target = std::path::absolute(output)
+            .unwrap_or_default()
+            .display()
+            .to_string();
+    }
     // Without a leader, the request would only wait and fail.
     if is_confirmed {
-        let target = target.location();
+        let data = inventory.as_ref().map(Inventory::saved_data);
         record_backup(client, &CompleteBackup { target, data });
     }
     Ok(())
@@ -246,7 +188,7 @@ fn keep_incomplete(draft: Option<Draft>, output: &str, gaps: &str) -> Exit {
 }
 
 /// Records a complete backup in the swarm, so that `doctor` can report its age.
-fn record_backup(client: &Client, backup: &CompleteBackup) {
+pub(crate) fn record_backup(client: &Client, backup: &CompleteBackup) {
     if let Err(error) = client.record_backup(backup) {
         notices::warn(format!(
             "the backup is complete, but \"doctor\" will not know of it: {error}"

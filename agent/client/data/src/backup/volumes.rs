@@ -1,8 +1,9 @@
 //! Moves the swarm's volumes, and the paths that its services bind, into a backup.
 
+use super::Gaps;
 use super::images::Gathered;
+use crate::export::Export;
 use crate::source::{Metered, label};
-use crate::transfer::receive;
 use skep_backup::sections::{Index, Section, SectionWriter};
 use skep_client::routes::volume_transfers::ExportVolumeOptions;
 use skep_client::{Client, RequestResult, Response};
@@ -12,7 +13,7 @@ use skep_console::meter::Meter;
 use skep_console::notices;
 use skep_console::text::printable;
 use skep_console::units::human_size;
-use skep_model::backup::SavedVolume;
+use skep_model::backup::{RecordingBasis, SavedVolume};
 use skep_model::{STACK_LABEL, ServiceSpec};
 use skep_types::backup::{Inventory, READ_ONLY_LABEL};
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,16 +23,22 @@ use std::io::{self, Read, Write};
 const RECORDED_MAX: usize = 63;
 
 /// One request for data, and its section.
-struct Part<'a> {
-    section: Section,
+pub(crate) struct Part<'a> {
+    pub(crate) section: Section,
     volumes: Vec<&'a SavedVolume>,
 }
 
 impl Part<'_> {
-    fn request(&self, client: &Client, max_pause_ms: i64) -> RequestResult<Response> {
+    /// A recording lacks what its `basis` has.
+    pub(crate) fn request(
+        &self,
+        client: &Client,
+        max_pause_ms: i64,
+        basis: Option<RecordingBasis>,
+    ) -> RequestResult<Response> {
         let SavedVolume { name, node, .. } = self.volumes[0];
         if matches!(self.section, Section::Recording(_)) {
-            return client.record_volumes(node, &self.volumes, max_pause_ms);
+            return client.record_volumes(node, &self.volumes, max_pause_ms, basis);
         }
         let options = ExportVolumeOptions {
             node: node.as_str(),
@@ -42,7 +49,7 @@ impl Part<'_> {
     }
 }
 
-pub(super) fn list(client: &Client) -> CliResult<Inventory> {
+pub(crate) fn list(client: &Client) -> CliResult<Inventory> {
     notices::progress("Listing the volumes of all boards");
     Ok(client.backup_inventory()?)
 }
@@ -62,7 +69,7 @@ pub(crate) fn down_stacks<'a, 'b>(
 }
 
 /// Lists the missing volumes too, so that a restore names them and gives their names to no other.
-pub(super) fn index(inventory: &Inventory, images: &Gathered, gaps: Vec<String>) -> Index {
+pub(crate) fn index(inventory: &Inventory, images: &Gathered, gaps: &Gaps) -> Index {
     let listed = inventory.volumes.iter().map(|listed| &listed.volume);
     let missing = inventory.missing.iter().map(|missing| &missing.volume);
     let numbered = inventory.volumes.iter().enumerate();
@@ -74,18 +81,8 @@ pub(super) fn index(inventory: &Inventory, images: &Gathered, gaps: Vec<String>)
         has_only_project_files: images.has_only_project_files,
         has_paths: inventory.has_paths,
         omissions: crate::omissions::of(inventory),
-        gaps,
+        gaps: [&gaps.volumes[..], &gaps.images].concat(),
     }
-}
-
-/// Returns the bytes in each volume that its node could measure, by its number.
-pub(super) fn sizes(inventory: &Inventory) -> BTreeMap<usize, u64> {
-    let numbered = inventory.volumes.iter().enumerate();
-    let measured = numbered.filter_map(|(number, listed)| {
-        let size = listed.size.filter(|size| !size.is_partial)?;
-        Some((number, size.bytes))
-    });
-    measured.collect()
 }
 
 fn parts(inventory: &Inventory) -> Vec<Part<'_>> {
@@ -164,15 +161,19 @@ fn state_sizes(inventory: &Inventory) {
     }
 }
 
-/// Writes the volumes, and returns those that it could not get. Fails only if the file does.
-pub(super) fn write(
-    client: &Client,
+/// Stores one part, and returns the pause of its containers in ms, or why its node has not given it. It fails only if
+/// the backup cannot be written.
+pub(crate) type SavePart<'a> =
+    &'a mut dyn FnMut(&Part<'_>, &mut Meter) -> io::Result<Result<u64, String>>;
+
+/// Has each part saved, and adds the volumes that it could not get to the `gaps`.
+pub(crate) fn save(
     inventory: &Inventory,
-    max_pause_ms: i64,
-    sections: &mut SectionWriter<impl Write>,
-) -> io::Result<Vec<String>> {
+    gaps: &mut Gaps,
+    save_part: SavePart<'_>,
+) -> io::Result<()> {
     state_sizes(inventory);
-    let mut lacking = Vec::new();
+    let lacking = &mut gaps.volumes;
     for missing in &inventory.missing {
         let label = label(&missing.volume);
         notices::warn(format!("failed to back up {label}: {}", missing.reason));
@@ -183,27 +184,42 @@ pub(super) fn write(
         let subject = labels.join(", ");
         let mut meter = Meter::new(false);
         meter.set(&format!("Adding {subject}"), 0, 0);
-        sections.begin(&part.section)?;
-        let response = part.request(client, max_pause_ms);
-        let received = response
-            .map_err(|error| error.to_string())
-            .and_then(|mut response| receive(&mut response, sections, &mut meter));
+        let received = save_part(&part, &mut meter);
         let size = meter.finish();
-        match received {
+        match received? {
             Ok(pause_ms) => {
-                sections.end()?;
                 notices::note(format!(
                     "Added {subject}: {size}, with a pause of {pause_ms} ms"
                 ));
             }
             Err(reason) => {
-                sections.abandon()?;
                 notices::warn(format!("failed to back up {subject}: {reason}"));
                 lacking.extend(labels);
             }
         }
     }
-    Ok(lacking)
+    Ok(())
+}
+
+/// Writes a part as a section of a backup's file.
+pub(super) fn write_part(
+    client: &Client,
+    part: &Part<'_>,
+    max_pause_ms: i64,
+    sections: &mut SectionWriter<impl Write>,
+    meter: &mut Meter,
+) -> io::Result<Result<u64, String>> {
+    sections.begin(&part.section)?;
+    let response = part
+        .request(client, max_pause_ms, None)
+        .map_err(|error| error.to_string());
+    let received =
+        response.and_then(|mut response| Export::new(&mut response, meter).copy_to(sections));
+    match received {
+        Ok(_) => sections.end()?,
+        Err(_) => sections.abandon()?,
+    }
+    Ok(received)
 }
 
 pub(super) fn write_images(

@@ -1,12 +1,41 @@
 //! The files of a destination on a board's disk, which every client reaches through a manager.
 
-use skep_backup::destination::{Files, read_file};
+use skep_backup::destination::{Files, PACK_BYTES, read_file};
 use skep_client::routes::nightly::BackupFilePath;
 use skep_client::{Client, RequestError};
 use skep_console::exit::CliResult;
 use skep_console::text::printable;
 use skep_types::nightly::BackupDirectory;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+/// A disk that takes longer for one file hangs, as the mount of a NAS that is gone does. That may last for days.
+const FILE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Runs a request that may never return. Its thread ends with the process then.
+fn in_time<T: Send + 'static>(
+    request: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let (sender, result) = mpsc::channel();
+    std::thread::spawn(move || sender.send(request()).is_ok());
+    result.recv_timeout(FILE_TIMEOUT).unwrap_or_else(|_| {
+        let seconds = FILE_TIMEOUT.as_secs();
+        Err(io::Error::new(
+            io::ErrorKind::TimedOut,
+            format!(
+                "the disk has not answered for {seconds} seconds: check its cable, or its server"
+            ),
+        ))
+    })
+}
+
+fn describe(client: &Arc<Client>, path: &str) -> io::Result<BackupDirectory> {
+    let client = client.clone();
+    let path = path.to_owned();
+    in_time(move || client.backup_directory(&path).map_err(failed))
+}
 
 /// Splits `/PATH` or `BOARD:/PATH`. The board of the first is empty.
 pub(super) fn split(operand: &str) -> Option<(&str, &str)> {
@@ -19,7 +48,9 @@ pub(super) fn split(operand: &str) -> Option<(&str, &str)> {
 }
 
 pub(super) struct BoardFiles {
-    client: Client,
+    client: Arc<Client>,
+    /// A request has not returned, so the next one would only wait as long.
+    is_hung: AtomicBool,
     pub(super) board: String,
     pub(super) directory: BackupDirectory,
 }
@@ -35,7 +66,8 @@ impl BoardFiles {
         let mut found = Vec::new();
         let mut reasons = Vec::new();
         for (board, client) in boards(client, board)? {
-            let directory = client.backup_directory(path).map_err(|error| error.message);
+            let client = Arc::new(client);
+            let directory = describe(&client, path).map_err(|error| error.to_string());
             let checked = directory.and_then(|directory| match objection(&directory) {
                 Some(reason) => Err(reason),
                 None => Ok(directory),
@@ -43,6 +75,7 @@ impl BoardFiles {
             match checked {
                 Ok(directory) => found.push(Self {
                     client,
+                    is_hung: AtomicBool::new(false),
                     board,
                     directory,
                 }),
@@ -60,12 +93,39 @@ impl BoardFiles {
         found.pop().ok_or_else(|| reasons.join("\n").into())
     }
 
-    fn file<'a>(&'a self, name: &'a str) -> BackupFilePath<'a> {
-        BackupFilePath {
-            directory: &self.directory.path,
-            disk: &self.directory.disk,
-            name,
+    /// Asks the board about its directory again.
+    pub(super) fn describe(&self) -> io::Result<BackupDirectory> {
+        describe(&self.client, &self.directory.path)
+    }
+
+    fn request<T: Send + 'static>(
+        &self,
+        name: &str,
+        send: impl FnOnce(&Client, &BackupFilePath<'_>) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        if self.is_hung.load(Ordering::Relaxed) {
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "the disk does not answer",
+            ));
         }
+        let client = self.client.clone();
+        let BackupDirectory { path, disk, .. } = self.directory.clone();
+        let name = name.to_owned();
+        let result = in_time(move || {
+            send(
+                &client,
+                &BackupFilePath {
+                    directory: &path,
+                    disk: &disk,
+                    name: &name,
+                },
+            )
+        });
+        result.inspect_err(|error| {
+            self.is_hung
+                .store(error.kind() == io::ErrorKind::TimedOut, Ordering::Relaxed)
+        })
     }
 }
 
@@ -95,23 +155,44 @@ fn failed(error: RequestError) -> io::Error {
 }
 
 impl Files for BoardFiles {
-    fn get(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
-        let file = self.client.read_backup_file(&self.file(name), false);
-        file.map_err(failed)?.map(read_file).transpose()
+    fn get_part(&self, name: &str, offset: u64, length: u64) -> io::Result<Option<Vec<u8>>> {
+        self.request(name, move |client, file| {
+            let response = client
+                .read_backup_file(file, offset, length)
+                .map_err(failed)?;
+            response
+                .map(|response| read_file(response, length))
+                .transpose()
+        })
     }
 
     fn has(&self, name: &str) -> io::Result<bool> {
-        let file = self.client.read_backup_file(&self.file(name), true);
-        Ok(file.map_err(failed)?.is_some())
+        self.request(name, |client, file| {
+            client.has_backup_file(file).map_err(failed)
+        })
     }
 
     fn put(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        let written = self.client.write_backup_file(&self.file(name), bytes);
-        written.map_err(failed)
+        let needed = (bytes.len() + PACK_BYTES) as u64;
+        let bytes = bytes.to_vec();
+        let written = self.request(name, |client, file| {
+            client.write_backup_file(file, bytes).map_err(failed)
+        });
+        written.map_err(|error| {
+            let is_full = |now: BackupDirectory| {
+                now.disk == self.directory.disk && now.disk_bytes > 0 && now.free_bytes < needed
+            };
+            if error.kind() != io::ErrorKind::TimedOut && self.describe().is_ok_and(is_full) {
+                io::Error::new(io::ErrorKind::StorageFull, error)
+            } else {
+                error
+            }
+        })
     }
 
     fn delete(&self, name: &str) -> io::Result<()> {
-        let removed = self.client.remove_backup_file(&self.file(name));
-        removed.map_err(failed)
+        self.request(name, |client, file| {
+            client.remove_backup_file(file).map_err(failed)
+        })
     }
 }

@@ -7,7 +7,7 @@ use skep_client::wait::{self, Wait};
 use skep_console::exit::{CliResult, Exit};
 use skep_console::notices;
 use skep_control::state::Backup;
-use skep_model::nightly::{Night, NightlyBackup, Schedule, is_url};
+use skep_model::nightly::{Night, NightlyBackup, Schedule, Settings, is_url};
 use skep_project::PassphraseSource;
 use skep_types::nightly::{ScheduleChange, ScheduleStatus};
 
@@ -26,10 +26,15 @@ pub fn end(client: &Client) -> CliResult<Option<String>> {
 pub fn set(
     client: &Client,
     destination: &str,
+    settings: Settings,
     passphrase: &PassphraseSource,
 ) -> CliResult<(String, Night)> {
     let before = show(client)?;
+    if !settings.is_default() {
+        check_leader(&before)?;
+    }
     let mut schedule = locate(client, destination)?;
+    schedule.settings = settings;
     schedule.passphrase = crate::backup::new_passphrase(passphrase)?;
     let location = schedule.location();
     let night = ask(client, &ScheduleChange::Set(schedule), &location)?;
@@ -42,6 +47,21 @@ pub fn set(
     };
     let failure = night.failure.unwrap_or_default();
     Err(format!("the first backup to {location} has failed: {failure}\n{state}").into())
+}
+
+/// A leader of 0.5.0 would ignore the settings.
+fn check_leader(status: &ScheduleStatus) -> CliResult {
+    let needed = || {
+        Exit::failure("these options need a newer skep on the leader: run \"skep swarm upgrade\"")
+    };
+    status.settings.map(drop).ok_or_else(needed)
+}
+
+/// Changes the settings of the schedule, or accepts its risks.
+pub fn change(client: &Client, change: &ScheduleChange) -> CliResult {
+    check_leader(&show(client)?)?;
+    client.change_backup_schedule(change)?;
+    Ok(())
 }
 
 /// Makes a backup by the schedule, and returns its location and its result.

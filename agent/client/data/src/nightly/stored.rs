@@ -1,10 +1,13 @@
-//! Finds the backup that the owner means by `DEST` or `DEST#NAME`, and reads it as a file's stream.
+//! Finds the backup that the owner means by `DEST` or `DEST#NAME`, and opens it.
 
 use super::board::{self, BoardFiles};
 use super::server::Server;
 use crate::source::Metered;
-use skep_backup::destination::{Directory, Files, Found, Series, Version, choice};
-use skep_backup::reader::Locked;
+use skep_backup::destination::{
+    Archive, Data, Directory, Files, Found, Series, Snapshot, Version, choice,
+};
+use skep_backup::reader::{Locked, Opened, SharedSections, unreadable};
+use skep_backup::sections::{Section, Sections};
 use skep_bundle::passphrase::Passphrase;
 use skep_client::Answer as _;
 use skep_client::Client;
@@ -31,7 +34,8 @@ pub(crate) struct Destination {
     /// It has no credentials.
     location: String,
     /// The backup that the owner has named.
-    name: Option<String>,
+    pub(super) name: Option<String>,
+    server: Option<Arc<Server>>,
 }
 
 /// One backup at a destination.
@@ -40,6 +44,8 @@ pub(crate) struct Stored {
     pub(crate) title: String,
     series: Series,
     version: Version,
+    /// `None` if 0.5.0 has written it.
+    pub(crate) snapshot: Option<Snapshot>,
 }
 
 impl Destination {
@@ -55,8 +61,11 @@ impl Destination {
         let mut location = without_credentials(place);
         let local = Directory::new(Path::new(place));
         let has_local = local.has_backups();
-        let files: Arc<dyn Files> = if is_url(place) {
-            Arc::new(Server::new(place, "")?)
+        let server = is_url(place)
+            .then(|| Server::new(place, "").map(Arc::new))
+            .transpose()?;
+        let files: Arc<dyn Files> = if let Some(server) = &server {
+            server.clone()
         } else if matches!(has_local, Ok(true)) {
             Arc::new(local)
         } else if let Some((board, path)) = board::split(place).filter(|_| !is_other_backup(place))
@@ -83,11 +92,15 @@ impl Destination {
                 None => location,
             },
             name: name.map(str::to_owned),
+            server,
         }))
     }
 
     /// Also opens a site's series from before a rekey, and returns the passphrases of those by their numbers.
-    fn read(&self, passphrase: &Passphrase) -> io::Result<(Found, BTreeMap<usize, Passphrase>)> {
+    fn find_series(
+        &self,
+        passphrase: &Passphrase,
+    ) -> io::Result<(Found, BTreeMap<usize, Passphrase>)> {
         let mut found = Found::read(self.files.clone(), passphrase)?;
         let mut earlier = BTreeMap::new();
         let of_site = std::env::var(SITE_PASSPHRASES_VARIABLE).unwrap_or_default();
@@ -106,18 +119,26 @@ impl Destination {
         Ok((found, earlier))
     }
 
-    /// Returns a backup and its passphrase. With `lists_all`, it first shows the destination's other
-    /// backups too.
-    pub(crate) fn choose(
-        self,
-        passphrase: Passphrase,
-        lists_all: bool,
-    ) -> CliResult<(Stored, Passphrase)> {
+    /// Returns the series that it can open, which are not none, and the passphrases as [`Self::find_series`] does.
+    pub(super) fn read(
+        &self,
+        passphrase: &Passphrase,
+    ) -> CliResult<(Vec<Series>, BTreeMap<usize, Passphrase>)> {
         let location = &self.location;
-        let (Found { series, closed, .. }, mut earlier) = self
-            .read(&passphrase)
+        let (Found { series, closed, .. }, earlier) = self
+            .find_series(passphrase)
             .map_err(|error| format!("cannot read the backups at {location}: {error}"))?;
         match (series.is_empty(), closed.is_empty()) {
+            (true, true)
+                if self
+                    .server
+                    .as_ref()
+                    .is_some_and(|server| server.lacks_bucket()) =>
+            {
+                return Err(
+                    format!("the server of {location} has no such bucket: check the URL").into(),
+                );
+            }
             (true, true) => return Err(format!("{location} has no backups").into()),
             (true, false) => {
                 return Err(format!(
@@ -130,6 +151,18 @@ impl Destination {
             )),
             (false, true) => {}
         }
+        Ok((series, earlier))
+    }
+
+    /// Returns a backup and its passphrase. With `lists_all`, it first shows the destination's other
+    /// backups too.
+    pub(crate) fn choose(
+        self,
+        passphrase: Passphrase,
+        lists_all: bool,
+    ) -> CliResult<(Stored, Passphrase)> {
+        let location = &self.location;
+        let (series, mut earlier) = self.read(&passphrase)?;
         let all = || {
             let each = series.iter();
             each.flat_map(|own| {
@@ -168,8 +201,8 @@ impl Destination {
         }
         let title = format!("{location}#{}", own.name_of(version));
         notices::note(format!("Taking {title}, of {}", time_of(version)));
-        for warning in own.warnings_of(version) {
-            notices::warn(warning);
+        for risk in own.risks_of(version, "") {
+            notices::warn(risk.summary);
         }
         if let Some(last) = own.index().versions.last()
             && self.name.is_none()
@@ -181,7 +214,9 @@ impl Destination {
                 time_of(last)
             ));
         }
+        let snapshot = Archive::open(own).and_then(|archive| archive.snapshot(version));
         let stored = Stored {
+            snapshot: snapshot.map_err(|error| unreadable(&title, &error))?,
             title,
             series: own.clone(),
             version: version.clone(),
@@ -218,10 +253,25 @@ fn time_of(version: &Version) -> String {
 }
 
 fn list<'a>(all: impl Iterator<Item = (&'a Series, &'a Version)>) -> String {
-    let mut text = "NAME\tSAVED AT\tFLEET\tSIZE\tSTATE\tCONTENT\n".to_owned();
+    let mut text = "NAME\tSAVED AT\tFLEET\tADDED\tSTATE\tCONTENT\n".to_owned();
     for (series, version) in all {
-        let held = version.data.iter().filter(|data| data.copy.has_files);
-        let titles: Vec<_> = held.map(|data| data.title.as_str()).collect();
+        let mut earlier = series
+            .index()
+            .versions
+            .iter()
+            .filter(|earlier| earlier.number < version.number);
+        let previous = earlier.next_back().into_iter().flat_map(Version::holdings);
+        let replaced: Vec<_> = previous
+            .filter(|data| version.replaces(data))
+            .map(|data| &data.title)
+            .collect();
+        let describe = |data: &Data| match (data.copy.has_files, replaced.contains(&&data.title)) {
+            (true, false) => Some(data.title.clone()),
+            (true, true) => Some(format!("{} (other data)", data.title)),
+            (false, true) => Some(format!("{} (empty)", data.title)),
+            (false, false) => None,
+        };
+        let titles: Vec<String> = version.data.iter().filter_map(describe).collect();
         let state = if version.is_complete {
             "complete"
         } else {
@@ -232,7 +282,7 @@ fn list<'a>(all: impl Iterator<Item = (&'a Series, &'a Version)>) -> String {
             series.name_of(version),
             time_of(version),
             printable(&series.index().fleet).to_string(),
-            human_size(version.stream.bytes as f64),
+            human_size(version.added_bytes() as f64),
             printable(&titles.join(", "))
         );
     }
@@ -240,7 +290,31 @@ fn list<'a>(all: impl Iterator<Item = (&'a Series, &'a Version)>) -> String {
 }
 
 impl Stored {
-    pub(crate) fn lock(&self, meter: &Meter) -> CliResult<Locked> {
+    /// Starts at its first section. Of the volumes with `paths`, the sections of a snapshot have only those.
+    pub(crate) fn open(
+        &self,
+        passphrase: &Passphrase,
+        paths: &BTreeMap<usize, Vec<String>>,
+        meter: &Meter,
+    ) -> CliResult<Opened> {
+        let Some(snapshot) = &self.snapshot else {
+            return Ok(self.lock(meter)?.open(passphrase)?);
+        };
+        let sections = MeteredSections {
+            from: snapshot.sections(paths),
+            meter: meter.clone(),
+        };
+        Ok(Opened {
+            state: snapshot
+                .state()
+                .map_err(|error| unreadable(&self.title, &error))?,
+            has_volumes: true,
+            index: snapshot.manifest.index.clone(),
+            sections: SharedSections::new(&self.title, Box::new(sections)),
+        })
+    }
+
+    fn lock(&self, meter: &Meter) -> CliResult<Locked> {
         let watched = |from: Box<dyn Read + Send>| {
             let title = self.title.clone();
             Box::new(Metered::new(Reporting { from, title }, meter.clone()))
@@ -248,6 +322,29 @@ impl Stored {
         let stream = watched(Box::new(self.series.read_stream(&self.version)));
         let images = watched(Box::new(self.series.read_images(&self.version)));
         Ok(Locked::read(&self.title, stream)?.with_images(images))
+    }
+}
+
+struct MeteredSections {
+    from: Box<dyn Sections>,
+    meter: Meter,
+}
+
+impl Read for MeteredSections {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.from
+            .read(buffer)
+            .inspect(|count| self.meter.advance(*count as u64))
+    }
+}
+
+impl Sections for MeteredSections {
+    fn next_section(&mut self) -> io::Result<Option<Section>> {
+        self.from.next_section()
+    }
+
+    fn skip_rest(&mut self) -> io::Result<bool> {
+        self.from.skip_rest()
     }
 }
 

@@ -8,6 +8,7 @@ use skep_client::routes::backups::StageOptions;
 use skep_client::wait::{self, Wait};
 use skep_client::{Client, RequestError};
 use skep_console::exit::{CliResult, Exit};
+use skep_console::notices;
 use skep_model::backup::SavedVolume;
 use skep_model::data_restore::RestorePart;
 use skep_types::backup::{Replacement, RestoreSession};
@@ -116,14 +117,31 @@ impl<'a> Transfer<'a> {
         let client = self.client;
         let index = &backup.index;
         let show = |status: &str| source.meter.clone().set(status, source.meter.bytes(), 0);
+        let mut has_damaged_image = false;
         while loads_images || !self.pending().is_empty() {
-            let Some(section) = backup.sections.next_section(index)? else {
-                break;
+            let section = match backup.sections.next_section(index) {
+                // The images come last, and a file cannot be read beyond their damage.
+                Err(_) if has_damaged_image => break,
+                Ok(None) => break,
+                Ok(Some(section)) => section,
+                Err(reason) => return Err(reason.into()),
             };
             if section == Section::Images && loads_images {
                 show("Loading the backup's images");
                 let loaded = backup.sections.consume(|body| load_images(client, body));
-                loaded.map_err(|reason| format!("failed to load the images: {reason}"))?;
+                match loaded {
+                    // An image can be had elsewhere, and the data cannot.
+                    Err(reason) if backup.sections.is_damaged() => {
+                        has_damaged_image = true;
+                        notices::warn(format!(
+                            "an image is left out, so the boards must have it or reach its registry, and `skep status` names one that they lack: {reason}"
+                        ));
+                    }
+                    loaded => {
+                        _ = loaded
+                            .map_err(|reason| format!("failed to load the images: {reason}"))?
+                    }
+                }
             }
             let is_taker = |part: &&mut Part| {
                 section

@@ -88,6 +88,7 @@ pub(super) static ROWS: &[Row] = rows! {
         DELETE "/skep/v1/backups/file" Admin Full "Remove one" internal;
         GET "/skep/v1/swarm/backup/volumes" Admin Full "List the volumes that a backup needs" internal;
         GET "/skep/v1/swarm/backup/recording" Admin Full "Download one instant of some of them" internal;
+        POST "/skep/v1/swarm/backup/recording" Admin Full "Download only what has changed in them" internal;
         GET "/skep/v1/swarm/backup/latest" Reader Read "Show the last backup's age";
         POST "/skep/v1/swarm/backup/latest" Admin Full "Record that a backup was written" internal;
         POST "/skep/v1/swarm/restore" Admin Full "Restore a backup" internal;

@@ -28,6 +28,13 @@ async fn show<B: SwarmView>(call: Call<B>) -> Result<Reply> {
     let record = read(&call.node).await?;
     Ok(response::json(&ScheduleStatus {
         location: record.schedule.as_ref().map(Schedule::location),
+        settings: Some(
+            record
+                .next()
+                .map(|schedule| schedule.settings)
+                .unwrap_or_default(),
+        ),
+        risks: record.risks,
         is_waiting: record.is_waiting,
         asked: record.asked,
         answer: record.answer,
@@ -41,6 +48,8 @@ async fn change<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
         ScheduleChange::Set(schedule) => NightlyRequest::Set(schedule),
         ScheduleChange::Now => NightlyRequest::Now,
         ScheduleChange::Off => NightlyRequest::Off,
+        ScheduleChange::Adjust(settings) => NightlyRequest::Adjust(settings),
+        ScheduleChange::Accept => NightlyRequest::Accept,
         ScheduleChange::Adopt { schedule, fleet } => NightlyRequest::Adopt { schedule, fleet },
     };
     let operation = Request::Nightly(Box::new(request));

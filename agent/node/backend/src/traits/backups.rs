@@ -2,7 +2,7 @@
 
 use crate::{ExportStream, Finish, Handle, RestoreProgress, RestoreWithVolumes, VolumeUpload};
 use skep_base::error::Result;
-use skep_model::backup::{BoundPath, HeldCopy};
+use skep_model::backup::{BoundPath, HeldCopy, RecordingBasis};
 use skep_model::identity::DataCopy;
 use skep_model::replication::PointSource;
 use skep_types::backup::{ContainerFiles, FoundPath, FoundSource, Measured, Replacement};
@@ -31,6 +31,7 @@ pub trait Backups: Handle {
         names: Vec<String>,
         paths: Vec<BoundPath>,
         max_pause: Duration,
+        basis: RecordingBasis,
     ) -> later!(Result<ExportStream>);
     /// Returns this node's copies of replicated volumes.
     fn held_copies(&self) -> BTreeMap<String, HeldCopy>;

@@ -6,7 +6,7 @@ use skep_backend::{
 };
 use skep_base::error::Result;
 use skep_base::threads::unblock;
-use skep_model::backup::{BoundPath, HeldCopy, SavedVolume};
+use skep_model::backup::{BoundPath, HeldCopy, RecordingBasis, SavedVolume};
 use skep_model::identity::DataCopy;
 use skep_model::replication::PointSource;
 use skep_types::backup::{ContainerFiles, FoundPath, FoundSource, Measured, Replacement};
@@ -60,9 +60,10 @@ impl Backups for Node {
         names: Vec<String>,
         paths: Vec<BoundPath>,
         max_pause: Duration,
+        basis: RecordingBasis,
     ) -> Result<ExportStream> {
         self.executor()
-            .record_volumes(names, paths, max_pause)
+            .record_volumes(names, paths, max_pause, basis)
             .await
     }
 

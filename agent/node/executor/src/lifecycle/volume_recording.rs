@@ -14,7 +14,7 @@ use skep_backup::unpack::LEDGERS;
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Result};
 use skep_base::threads::unblock;
-use skep_model::backup::{BoundPath, name_of_path};
+use skep_model::backup::{BoundPath, RecordingBasis, name_of_path};
 use skep_replica::{Epoch, Pause, RoundError, Selection, Source, record_round};
 use smol::channel::{Sender, bounded};
 use smol::future::block_on;
@@ -109,12 +109,13 @@ impl Executor {
         names: Vec<String>,
         paths: Vec<BoundPath>,
         max_pause: Duration,
+        basis: RecordingBasis,
     ) -> Result<ExportStream> {
         let permit = transfer_permit()?;
         let executor = self.clone();
         let (items, stream) = bounded(ITEMS_AHEAD);
         unblock(move || {
-            let done = executor.record(&names, &paths, max_pause, &items);
+            let done = executor.record(&names, &paths, max_pause, basis, &items);
             drop(permit);
             // The client may be gone.
             let _ = send(&items, done.map(|paused| ExportItem::Done { paused }));
@@ -163,6 +164,7 @@ impl Executor {
         names: &[String],
         paths: &[BoundPath],
         max_pause: Duration,
+        basis: RecordingBasis,
         items: &Sender<Result<ExportItem>>,
     ) -> Result<Duration> {
         let volumes = &self.inner.mounts.volumes;
@@ -189,7 +191,7 @@ impl Executor {
         };
         let mut output = BufWriter::with_capacity(ITEM_BYTES, ChunkWriter { send: &send_data });
         let mut writers = Writers::new(self, names, paths, max_pause);
-        let outcome = match record_round(&mut sources, &mut output, &mut writers) {
+        let outcome = match record_round(&mut sources, basis, &mut output, &mut writers) {
             Ok(outcome) => outcome,
             Err(RoundError::PauseTooShort { needed, .. }) => {
                 return Err(Error::conflict(format!(

@@ -4,16 +4,20 @@
 //!
 //! Invariant: they are used only if they add up to the hash in the replica's manifest.
 
-use super::{sender::Sender, volume::Volume};
+use super::{Source, sender::Sender, volume::Volume};
 use crate::blocks::{
     self, BLOCK, CHUNK_BLOCKS, CHUNK_BYTES, ChunkHashes, HOLE, HOLES, Hash, Hasher, UNKNOWN,
 };
 use crate::disk::{self, Context};
 use crate::manifest::{Id, Origin, Record, State};
 use crate::wire::{Change, Reply, Request, unexpected};
+use ring::digest::{SHA256, digest};
+use skep_model::backup::{PIECE_BYTES, RecordingBasis};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 use std::{fs::File, io, os::unix::fs::FileExt, os::unix::fs::MetadataExt, path::PathBuf};
+
+const _: () = assert!(blocks::CHUNK == PIECE_BYTES);
 
 const ROW_BYTES: u64 = size_of::<ChunkHashes>() as u64;
 /// A file that was last written before this long is unlikely to change during a round.
@@ -155,7 +159,7 @@ pub(super) fn run(
             content
         }
         _ => {
-            let known = match diff.volume.source.hash_bytes_max {
+            let known = match hash_limit(diff.volume.source) {
                 Some(limit) => diff.known_within(limit, &old)?,
                 None => match diff.table(old.content, small)? {
                     Some(table) => Known::Hashes(table),
@@ -186,6 +190,13 @@ pub(super) fn run(
     Ok(true)
 }
 
+/// Returns `None` if the hashes that are missing can be fetched from the replica. A recording has none to ask.
+fn hash_limit(source: &Source) -> Option<u64> {
+    source
+        .hash_bytes_max
+        .or(source.basis.as_ref().map(|_| u64::MAX))
+}
+
 /// Returns the hash of a file's first `size` bytes, and puts nothing.
 pub(super) fn hash(
     hasher: Hasher,
@@ -211,7 +222,7 @@ pub(super) fn finish_deferred(volume: &mut Volume, sender: &mut Sender) -> io::R
             }
             Deferred::Interrupted(id, state) => {
                 let path = volume.hashes_path(id);
-                let content = if volume.source.hash_bytes_max.is_some() && !path.exists() {
+                let content = if hash_limit(volume.source).is_some() && !path.exists() {
                     UNKNOWN
                 } else {
                     Table::open(path)?.content(sender)?
@@ -337,8 +348,29 @@ impl Diff<'_, '_, '_> {
         Ok(self.volume.index.hasher.chunk(padded))
     }
 
+    /// Returns the position of the buffer's chunk in the basis of a recording. A pause has no time to look.
+    fn position_in_basis(&mut self, chunk: u64) -> Option<u32> {
+        let pieces = &self.volume.source.basis.as_ref()?.pieces;
+        if pieces.is_empty() || self.sender.is_paused() {
+            return None;
+        }
+        let start = Instant::now();
+        let hash = digest(&SHA256, &self.buffer[..self.length(chunk)]);
+        self.sender.cost.avoidable += start.elapsed();
+        let position = pieces.binary_search(&RecordingBasis::shorten(hash.as_ref()));
+        u32::try_from(position.ok()?).ok()
+    }
+
     /// Puts the blocks of the buffer that differ.
     fn put(&mut self, chunk: u64, old: &ChunkHashes, new: &ChunkHashes) -> io::Result<()> {
+        if let Some(position) = self.position_in_basis(chunk) {
+            let known = Change::Known {
+                id: self.id,
+                offset: chunk * CHUNK_BYTES,
+                position,
+            };
+            return self.volume.put(self.sender, known, &[]);
+        }
         let actions: [u8; CHUNK_BLOCKS] = std::array::from_fn(|block| match new[block] {
             hash if hash == old[block] => blocks::KEEP,
             HOLE => blocks::PUNCH,

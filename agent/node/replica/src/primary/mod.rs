@@ -13,8 +13,10 @@ use crate::disk::{self, ensure};
 use crate::wire::{Reply, Request, VERSION, VOLUMES_MAX, Wire, unexpected};
 use crate::{Check, Epoch, Outcome, Pause, Progress, RoundError};
 use sender::{Cost, Sender};
+use skep_model::backup::RecordingBasis;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use volume::{Verified, Volume};
 
@@ -30,7 +32,7 @@ const BACKOFF_ROUNDS_MAX: u32 = 7;
 /// An estimate is taken in competition with the writers, so only this multiple of the pause is
 /// hopeless.
 const ESTIMATE_MARGIN: u32 = 2;
-/// The longest pause that is used. The stream is silent during it.
+/// The longest pause that is used with a replica, which gives a silent stream up.
 const PAUSE_MAX: Duration = Duration::from_secs(90);
 
 /// A part of a directory. The paths are relative to it.
@@ -62,8 +64,8 @@ pub struct Source {
     verified: Option<Verified>,
     backoff: Option<Backoff>,
     pub(crate) recent: Duration,
-    /// The round goes into a backup, which is needed most when the disk takes no writes.
-    pub(crate) is_recorded: bool,
+    /// Only a round that goes into a backup has one. That is needed most when the disk takes no writes.
+    pub(crate) basis: Option<Arc<RecordingBasis>>,
 }
 
 impl Source {
@@ -81,7 +83,7 @@ impl Source {
             verified: None,
             backoff: None,
             recent: skep_tree::ctime::RECENT,
-            is_recorded: false,
+            basis: None,
         }
     }
 
@@ -293,7 +295,15 @@ impl<'a> Round<'a> {
     ) -> io::Result<Attempt> {
         self.sender.confirm(&Request::Freezing)?;
         let at = Instant::now();
-        let deadline = pause.freeze()?.map(|deadline| deadline.min(at + PAUSE_MAX));
+        let is_recorded = self.volumes[0].source.basis.is_some();
+        let limit = |deadline: Instant| {
+            if is_recorded {
+                deadline
+            } else {
+                deadline.min(at + PAUSE_MAX)
+            }
+        };
+        let deadline = pause.freeze()?.map(limit);
         let wall_nanos = disk::wall_nanos();
         let allowed = deadline.map_or(Duration::MAX, |deadline| {
             deadline.saturating_duration_since(at)

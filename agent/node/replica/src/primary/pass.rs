@@ -6,7 +6,7 @@
 use super::diff::{self, Deferred};
 use super::stamps::{self, Stamps};
 use super::{sender::Sender, volume::Volume};
-use crate::blocks::{CHUNK, CHUNK_BYTES, FILE_BYTES_MAX, HOLE};
+use crate::blocks::{CHUNK, CHUNK_BYTES, FILE_BYTES_MAX, HOLE, UNKNOWN};
 use crate::manifest::{Id, Origin, ROOT, Record, State};
 use crate::walk::{Entry, walk};
 use crate::witness::Version;
@@ -188,7 +188,7 @@ impl Pass<'_, '_, '_> {
         let mut attributes = Attributes::read(&inode, &entry.stat)?;
         // A backup has the identity in its index. As an attribute, it would fail the extraction by an
         // earlier version in a container, which may not set it.
-        if self.volume.source.is_recorded {
+        if self.volume.source.basis.is_some() {
             attributes.drop_identity();
         }
         if old.is_free() || self.volume.index.hash_attributes(&attributes)? != old.attributes {
@@ -209,6 +209,17 @@ impl Pass<'_, '_, '_> {
             return self.volume.set_state(self.sender, id, state).map(|()| true);
         }
         disk::ensure(state.size <= FILE_BYTES_MAX, "it exceeds 16 TiB; remove it")?;
+        let basis = self.volume.source.basis.as_ref();
+        if old.is_free()
+            && stamp != 0
+            && basis.is_some_and(|basis| basis.stamps.binary_search(&stamp).is_ok())
+        {
+            let state = State {
+                content: UNKNOWN,
+                ..state
+            };
+            return self.volume.set_state(self.sender, id, state).map(|()| true);
+        }
         if old.is_free() && state.size > CHUNK_BYTES {
             // With its identity on the replica, an interrupted copy can resume.
             self.volume.set_state(
@@ -355,7 +366,7 @@ impl Pass<'_, '_, '_> {
             // Cloning waits for dirty pages, so it gains from this too.
             match self.stamps.write_back(file) {
                 // The pages stay dirty, so the stamp proves nothing, and the pause reads the file again.
-                Err(_) if self.volume.source.is_recorded => state.stamp = 0,
+                Err(_) if self.volume.source.basis.is_some() => state.stamp = 0,
                 written => written?,
             }
             self.sender.cost.avoidable += start.elapsed();

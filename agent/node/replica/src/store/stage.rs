@@ -167,7 +167,7 @@ impl Stage {
         let takes_space = match change {
             Change::Record(Record::Attributes(id, _)) => self.index.get(*id).is_free(),
             Change::Record(_) | Change::Punch { .. } => false,
-            Change::Write { .. } => true,
+            Change::Write { .. } | Change::Known { .. } => true,
         };
         let is_removal = matches!(change, Change::Record(Record::Remove(_)));
         let check = &mut self.space_checks[usize::from(takes_space)];
@@ -183,6 +183,7 @@ impl Stage {
             *check = self.written + SPACE_CHECK_BYTES;
         }
         let result = match *change {
+            Change::Known { .. } => Err(crate::wire::unexpected()),
             Change::Record(ref record) => self.record(replica, record),
             Change::Write { id, offset } => self.write(replica, id, offset, data.len(), Some(data)),
             Change::Punch { id, offset, blocks } => {

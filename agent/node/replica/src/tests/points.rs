@@ -323,7 +323,13 @@ fn a_recording_replays_to_the_same_volumes() {
         read_before_freeze: 0,
     };
     let mut recording = Vec::new();
-    record_round(&mut pair.sources, &mut recording, &mut freezer).unwrap();
+    record_round(
+        &mut pair.sources,
+        Default::default(),
+        &mut recording,
+        &mut freezer,
+    )
+    .unwrap();
     let cut = &recording[..recording.len() / 2];
     assert!(replay_round(&Store::open(&pair.path("cut")).unwrap(), &mut &*cut).is_err());
     assert_eq!(replay_round(&pair.store, &mut &*recording).unwrap(), NAMES);
@@ -362,7 +368,13 @@ fn a_recording_without_room_for_hashes_has_each_change() {
             read_before_freeze: 0,
         };
         let mut recording = Vec::new();
-        record_round(&mut pair.sources, &mut recording, &mut freezer).unwrap();
+        record_round(
+            &mut pair.sources,
+            Default::default(),
+            &mut recording,
+            &mut freezer,
+        )
+        .unwrap();
         assert_eq!(recording.len() as u64 > 11 * MB, limit == 0);
         replay_round(&pair.store, &mut &*recording).unwrap();
         pair.assert_holds(&originals(&pair.primary));

@@ -4,7 +4,6 @@
 //! empty application of a new card.
 
 use super::{Data, Index, Version};
-use skep_model::identity::Comparison;
 
 /// Returns the position of a series and its newest complete version, or why the owner must choose.
 pub fn newest<'a>(series: &[&'a Index]) -> Result<(usize, &'a Version), String> {
@@ -24,7 +23,7 @@ pub fn newest<'a>(series: &[&'a Index]) -> Result<(usize, &'a Version), String> 
         return Err("has the backups of several fleets".to_owned());
     };
     let mut earlier = complete(series[position]).flat_map(Version::holdings);
-    match earlier.find(|data| is_replaced(data, version)) {
+    match earlier.find(|data| version.replaces(data)) {
         Some(data) => Err(format!(
             "has backups with different data as {}, which was emptied, made anew, set back or cloned",
             data.title
@@ -44,11 +43,4 @@ fn descends(version: &Version, other: &Version) -> bool {
         && other
             .holdings()
             .all(|data| version.continues(data) || data.copy.identity.is_none() && has_title(data))
-}
-
-/// Returns whether `version` has something else in the place of this data, or data that has parted from it.
-fn is_replaced(earlier: &Data, version: &Version) -> bool {
-    let mut in_place = version.data.iter().filter(|own| own.has_place_of(earlier));
-    let has_other = in_place.any(|own| own.compare(earlier) != Comparison::Unknown);
-    has_other && !version.continues(earlier) || version.has_parted_from(earlier)
 }

@@ -1,9 +1,10 @@
-//! What a series has: its versions, their images, and the objects that are to be removed.
+//! What a series has: its versions, the way into its repository, and the files that are to be removed.
 
 use serde::{Deserialize, Serialize};
-use skep_model::WallTime;
 use skep_model::identity::{Comparison, DataCopy};
-use std::collections::BTreeMap;
+use skep_model::{SetAsideBy, WallTime};
+use skep_restic::{Id, Key};
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -14,13 +15,37 @@ pub struct Index {
     pub generation: u64,
     /// The oldest comes first, whatever their times are.
     pub versions: Vec<Version>,
-    /// By a hash of their blobs' digests.
-    pub images: BTreeMap<String, Object>,
-    /// The names of the objects that are unfinished, or no longer needed.
-    pub leftovers: Vec<String>,
+    /// `None` until this version has written to the series.
+    pub(super) repository: Option<Repository>,
+    /// The images of the versions that 0.5.0 has written, by their keys.
+    pub(super) images: BTreeMap<String, Object>,
+    /// The objects and the files of the repository that are unfinished, or no longer needed.
+    pub(super) leftovers: Vec<String>,
 }
 
-/// A stream of bytes that is stored in parts.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct Repository {
+    pub(super) key: Key,
+    /// The file from which restic gets that key.
+    pub(super) key_file: Option<Id>,
+    pub(super) index_files: BTreeSet<Id>,
+    /// The nights check the packs in the order of their IDs, and go on after this one.
+    pub(super) checked: Id,
+    /// The versions that have expired since the last pruning, and the bytes that they had added.
+    pub(super) expired_versions: u64,
+    pub(super) expired_bytes: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Snapshot {
+    pub(super) id: Id,
+    pub(super) tree: Id,
+    pub(super) added_bytes: u64,
+}
+
+/// A stream of bytes that 0.5.0 has stored in parts.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Object {
@@ -36,11 +61,12 @@ pub struct Version {
     pub number: u64,
     pub time: WallTime,
     pub is_complete: bool,
-    /// A backup's file that lacks the section of the images.
+    pub snapshot: Option<Snapshot>,
+    /// Without a snapshot: a backup's file that lacks the section of the images.
     pub stream: Object,
-    /// Keys of [`Index::images`].
+    /// The key of each image, which is a hash of its blobs' digests.
     pub images: Vec<String>,
-    /// The entries of the images' `index.json`. A tag moves while its images stay the same.
+    /// Without a snapshot: the entries of the images' `index.json`.
     pub manifests: Vec<serde_json::Value>,
     pub data: Vec<Data>,
 }
@@ -53,9 +79,15 @@ pub struct Data {
     /// Empty for what belongs to no one board.
     pub board: String,
     pub copy: DataCopy,
-    /// The sum of its files' sizes, if the board could measure them all.
+    /// Where the snapshot has its files.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub directory: String,
+    /// The sum of its files' sizes, if that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
+    /// A complete version has had a later state of it. Identities show that only for some months.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub was_continued: bool,
 }
 
 impl Data {
@@ -90,13 +122,28 @@ impl Data {
 }
 
 impl Index {
+    pub(super) fn add(&mut self, version: Version) {
+        let earlier = self
+            .versions
+            .iter_mut()
+            .flat_map(|earlier| &mut earlier.data);
+        for data in earlier.filter(|_| version.is_complete) {
+            data.was_continued |= version.continues(data);
+        }
+        self.versions.push(version);
+    }
+
     /// Returns the data that has shrunk in `version`, each with the newest version that has more of it.
     pub fn shrunk_in<'a>(&'a self, version: &Version) -> BTreeMap<&'a str, &'a Version> {
         let mut found = BTreeMap::new();
         let earlier = self.versions.iter();
         for earlier in earlier.filter(|earlier| earlier.number < version.number) {
             for data in earlier.holdings() {
-                if version.continues(data) && !version.covers(data) {
+                let is_empty = version
+                    .data
+                    .iter()
+                    .any(|own| own.has_place_of(data) && !own.copy.has_files);
+                if (version.continues(data) || is_empty) && !version.covers(data) {
                     found.insert(data.title.as_str(), earlier);
                 }
             }
@@ -106,8 +153,30 @@ impl Index {
 }
 
 impl Version {
+    pub(super) fn tree(&self) -> Option<Id> {
+        self.snapshot.as_ref().map(|snapshot| snapshot.tree)
+    }
+
+    /// Returns the bytes that the destination has got for it.
+    pub fn added_bytes(&self) -> u64 {
+        self.snapshot
+            .as_ref()
+            .map_or(self.stream.bytes, |snapshot| snapshot.added_bytes)
+    }
+
+    /// Returns whether it has something else in the place of this data, or data that has parted from it.
+    pub fn replaces(&self, earlier: &Data) -> bool {
+        // What skep has set aside is made anew by each restore, and no service uses it.
+        if SetAsideBy::of(&earlier.title).is_some() {
+            return false;
+        }
+        let mut in_place = self.data.iter().filter(|own| own.has_place_of(earlier));
+        let has_other = in_place.any(|own| own.compare(earlier) != Comparison::Unknown);
+        has_other && !self.continues(earlier) || self.has_parted_from(earlier)
+    }
+
     /// Returns the data that has files.
-    pub(super) fn holdings(&self) -> impl Iterator<Item = &Data> {
+    pub fn holdings(&self) -> impl Iterator<Item = &Data> {
         self.data.iter().filter(|data| data.copy.has_files)
     }
 
@@ -118,8 +187,13 @@ impl Version {
 
     /// Returns whether it has only another branch of this data, under any name and on any board.
     pub(super) fn has_parted_from(&self, earlier: &Data) -> bool {
-        let mut all = self.holdings();
-        all.any(|own| own.compare(earlier) == Comparison::Diverged) && !self.continues(earlier)
+        // A restore keeps the data that it replaces under another name.
+        let mut all = self
+            .holdings()
+            .filter(|own| SetAsideBy::of(&own.title).is_none());
+        SetAsideBy::of(&earlier.title).is_none()
+            && all.any(|own| own.compare(earlier) == Comparison::Diverged)
+            && !self.continues(earlier)
     }
 
     /// Returns whether it has a later state of this data that has not shrunk.

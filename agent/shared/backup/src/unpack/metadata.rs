@@ -7,8 +7,18 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
+/// How much of an entry this system and user could create.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Created {
+    Whole,
+    /// Its file system stores some of its extended attributes not at all.
+    #[cfg_attr(not(target_os = "linux"), expect(dead_code))]
+    WithoutAttributes,
+    Nothing,
+}
+
 /// A new directory that is being filled.
-pub(super) struct Directory {
+pub(crate) struct Directory {
     pub(super) path: PathBuf,
     /// Keeps `path` valid where it leads through a descriptor.
     _anchor: Option<File>,
@@ -59,24 +69,25 @@ pub(super) fn create_private_dir(path: &Path) -> io::Result<()> {
     fs::create_dir(path)
 }
 
-/// Creates a link, a pipe or a device. Returns false if this system or user cannot.
+/// Creates a link, a pipe or a device.
 #[cfg_attr(windows, expect(unused_variables))]
-pub(super) fn create_special(path: &Path, entry: &Entry) -> io::Result<bool> {
+pub(super) fn create_special(path: &Path, entry: &Entry) -> io::Result<Created> {
     match entry.kind {
         // A socket is dead without the process that has made it.
-        Kind::Socket | Kind::Other(_) => Ok(false),
+        Kind::Socket => Ok(Created::Whole),
+        Kind::Other(_) => Ok(Created::Nothing),
         #[cfg(target_os = "linux")]
         _ if rustix::process::geteuid().is_root() => {
             skep_tree::create_special(path, entry)?;
-            apply(path, entry).map(|()| true)
+            apply(path, entry)
         }
         #[cfg(unix)]
-        Kind::Symlink => std::os::unix::fs::symlink(entry.os_link(), path).map(|()| true),
-        _ => Ok(false),
+        Kind::Symlink => std::os::unix::fs::symlink(entry.os_link(), path).map(|()| Created::Whole),
+        _ => Ok(Created::Nothing),
     }
 }
 
-pub(super) fn apply(path: &Path, entry: &Entry) -> io::Result<()> {
+pub(super) fn apply(path: &Path, entry: &Entry) -> io::Result<Created> {
     #[cfg(target_os = "linux")]
     if rustix::process::geteuid().is_root() {
         // The export of a replica has the data's identity, which a container and exFAT cannot set.
@@ -84,7 +95,14 @@ pub(super) fn apply(path: &Path, entry: &Entry) -> io::Result<()> {
         let identity = skep_model::identity::XATTR.as_bytes();
         let mut entry = entry.clone();
         entry.xattrs.retain(|xattr| xattr.name != identity);
-        return skep_tree::set_metadata(path, &entry, skep_tree::Unsupported::Fail);
+        // NFS gives each file an attribute that no disk takes, and the NAS may be what has died.
+        return match skep_tree::set_metadata(path, &entry, skep_tree::Unsupported::Fail) {
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+                skep_tree::set_metadata(path, &entry, skep_tree::Unsupported::Skip)
+                    .map(|()| Created::WithoutAttributes)
+            }
+            result => result.map(|()| Created::Whole),
+        };
     }
     let seconds = u64::try_from(entry.mtime.seconds).unwrap_or(0);
     let modified = UNIX_EPOCH.checked_add(Duration::from_secs(seconds));
@@ -109,5 +127,5 @@ pub(super) fn apply(path: &Path, entry: &Entry) -> io::Result<()> {
         };
         let _ = fs::set_permissions(path, fs::Permissions::from_mode(entry.mode & 0o777 | own));
     }
-    Ok(())
+    Ok(Created::Whole)
 }

@@ -3,7 +3,9 @@
 //! | module | job |
 //! |---|---|
 //! | `recording` | reads the stream of a replication round |
-//! | `tree` | gathers one volume's inodes and names, and then builds its directory |
+//! | `recording_writer` | writes one, for a volume that is stored in another form |
+//! | `tree` | gathers one volume's inodes and names |
+//! | `spool` | builds its directory |
 //! | `metadata` | gives a file as much of its metadata as this system and user allow |
 //!
 //! Invariant: a name is created only in a directory that this code has just made, and replaces
@@ -11,15 +13,23 @@
 
 mod metadata;
 mod recording;
+mod recording_writer;
+mod spool;
 #[cfg(test)]
 mod tests;
 mod tree;
 
+pub(crate) use metadata::Created;
+pub(crate) use recording::read as read_recording;
+pub(crate) use recording_writer::RecordingWriter;
+pub(crate) use tree::{FileState, Leaf, Store, Tree};
+
+use serde::{Deserialize, Serialize};
 use skep_tree::{Kind, TarReader};
+use spool::Spool;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use tree::Tree;
 
 /// In a recording, the name of the directory that has the ledger of each volume with a project's
 /// files, under the volume's name. Without its ledger, no later release would update those files.
@@ -29,13 +39,25 @@ pub const LEDGERS: &str = "+ledgers";
 pub type CheckRoom<'a> = &'a dyn Fn(&Path, u64) -> io::Result<()>;
 
 /// What one volume holds.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
 pub struct Totals {
     /// Its regular files, and the sum of their sizes.
     pub files: u64,
     pub bytes: u64,
     /// The devices, pipes and links that this system or user cannot create.
+    #[serde(skip)]
     pub skipped: u64,
+    /// The entries with extended attributes that the target's file system cannot store.
+    #[serde(skip)]
+    pub without_attributes: u64,
+}
+
+impl Totals {
+    fn count(&mut self, created: Created) {
+        self.skipped += u64::from(created == Created::Nothing);
+        self.without_attributes += u64::from(created == Created::WithoutAttributes);
+    }
 }
 
 /// What tells one state of a volume from another, without its content.
@@ -48,7 +70,7 @@ pub struct Summary {
 
 /// Returns the summary of each volume in a recording.
 pub fn summarize_recording(input: &mut dyn Read) -> io::Result<BTreeMap<String, Summary>> {
-    let trees = recording::read(input, &BTreeMap::new(), &|_, _| Ok(()))?;
+    let trees = recording::read(input, &mut |_| Ok(None::<Spool<'_>>))?;
     Ok(trees
         .into_iter()
         .map(|(name, tree)| (name, tree.summarize()))
@@ -56,7 +78,7 @@ pub fn summarize_recording(input: &mut dyn Read) -> io::Result<BTreeMap<String, 
 }
 
 pub fn summarize_tar(input: &mut dyn Read) -> io::Result<Summary> {
-    read_tar(input, None, &|_, _| Ok(())).map(Tree::summarize)
+    read_tar(input, None::<Spool<'_>>).map(Tree::summarize)
 }
 
 /// Builds the volumes of a recording that `targets` names as those new directories. Returns the
@@ -66,12 +88,19 @@ pub fn recording(
     targets: &BTreeMap<String, PathBuf>,
     check_room: CheckRoom<'_>,
 ) -> io::Result<BTreeMap<String, Totals>> {
-    let trees = recording::read(input, targets, check_room)?;
-    // A reader reports damage to its source only at the end.
-    io::copy(input, &mut io::sink())?;
+    let spool =
+        &mut |name: &str| Spool::beside(targets.get(name).map(PathBuf::as_path), check_room);
+    let trees = recording::read(input, spool)?;
+    let is_recorded =
+        |wanted: &String| wanted == LEDGERS || trees.iter().any(|(name, _)| name == wanted);
+    if !targets.keys().all(is_recorded) {
+        return Err(invalid(
+            "the recording lacks a volume that the backup lists",
+        ));
+    }
     let built = trees
         .into_iter()
-        .map(|(name, tree)| Ok((name, tree.build()?)));
+        .map(|(name, tree)| Ok((name, tree.build()?.0)));
     built.collect()
 }
 
@@ -81,15 +110,12 @@ pub fn tar(
     target: Option<&Path>,
     check_room: CheckRoom<'_>,
 ) -> io::Result<Totals> {
-    read_tar(input, target, check_room)?.build()
+    let (totals, _) = read_tar(input, Spool::beside(target, check_room)?)?.build()?;
+    Ok(totals)
 }
 
-fn read_tar<'a>(
-    input: &mut dyn Read,
-    target: Option<&Path>,
-    check_room: CheckRoom<'a>,
-) -> io::Result<Tree<'a>> {
-    let mut tree = Tree::new(0, target, check_room)?;
+pub(crate) fn read_tar<S: Store>(input: &mut dyn Read, store: S) -> io::Result<Tree<S>> {
+    let mut tree = Tree::new(0, store);
     tree.add_root();
     let mut archive = TarReader::strict(&mut *input);
     while let Some(mut member) = archive.next_member()? {
@@ -100,13 +126,19 @@ fn read_tar<'a>(
             member
                 .body
                 .for_each_data(|offset, bytes| tree.write(id, offset, bytes))?;
-            tree.set_size(id, entry.size)?;
+            tree.set_state(
+                id,
+                FileState {
+                    size: entry.size,
+                    stamp: 0,
+                },
+            )?;
         }
     }
     io::copy(input, &mut io::sink())?;
     Ok(tree)
 }
 
-fn invalid(problem: &str) -> io::Error {
+pub(crate) fn invalid(problem: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, problem)
 }

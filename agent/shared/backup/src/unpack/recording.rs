@@ -1,23 +1,20 @@
 //! Reads a recording: the frames that a primary sends to an empty replica.
 //!
-//! Released backups hold version 1 of that protocol, so these types never change. They are the
+//! Released backups hold version 1 of that protocol, so these types only gain variants. They are the
 //! start of `skep-replica`'s, which builds only for Linux. postcard ignores what follows them.
 
-use super::tree::{Id, LinkKey, Tree};
-use super::{CheckRoom, invalid};
-use serde::Deserialize;
+use super::invalid;
+use super::tree::{FileState, Id, LinkKey, Store, Tree};
+use serde::{Deserialize, Serialize};
 use skep_tree::{Device, Entry, Kind, Time, Xattr};
-use std::collections::BTreeMap;
 use std::io::{self, BufReader, Read};
-use std::path::PathBuf;
 
-const VERSION: u32 = 1;
-const BLOCK_BYTES: usize = 4096;
+pub(super) const VERSION: u32 = 1;
+pub(super) const BLOCK_BYTES: usize = 4096;
 /// The most bytes of a frame's message, and of its data.
-const PART_BYTES_MAX: usize = 256 << 10;
+pub(super) const PART_BYTES_MAX: usize = 256 << 10;
 
-#[derive(Deserialize)]
-#[cfg_attr(test, derive(serde::Serialize))]
+#[derive(Serialize, Deserialize)]
 pub(super) enum Request {
     Version(u32),
     Hello(Vec<(String, Epoch)>),
@@ -32,16 +29,14 @@ pub(super) enum Request {
     GiveUp,
 }
 
-#[derive(Default, Deserialize)]
-#[cfg_attr(test, derive(serde::Serialize))]
+#[derive(Default, Serialize, Deserialize)]
 pub(super) struct Epoch {
     lineage: u64,
     _number: u64,
     _id: u64,
 }
 
-#[derive(Deserialize)]
-#[cfg_attr(test, derive(serde::Serialize))]
+#[derive(Serialize, Deserialize)]
 pub(super) enum Change {
     Record(Record),
     /// The frame's data, padded with zeros to whole blocks.
@@ -54,16 +49,21 @@ pub(super) enum Change {
         offset: u64,
         blocks: u8,
     },
+    /// The piece at this position of the recording's basis. No stored recording has it.
+    Known {
+        id: Id,
+        offset: u64,
+        position: u32,
+    },
 }
 
-#[derive(Deserialize)]
-#[cfg_attr(test, derive(serde::Serialize))]
+#[derive(Serialize, Deserialize)]
 pub(super) enum Record {
     Attributes(Id, Attributes),
     State {
         id: Id,
         identity: u64,
-        _stamp: u64,
+        stamp: u64,
         size: u64,
     },
     Remove(Id),
@@ -75,8 +75,7 @@ pub(super) enum Record {
     Unlink(LinkKey),
 }
 
-#[derive(Default, Deserialize)]
-#[cfg_attr(test, derive(serde::Serialize))]
+#[derive(Default, Serialize, Deserialize)]
 pub(super) struct Attributes {
     pub(super) mode: u16,
     pub(super) uid: u32,
@@ -87,18 +86,36 @@ pub(super) struct Attributes {
     pub(super) xattrs: Vec<Xattr>,
 }
 
+/// The values of Linux's `S_IFMT`.
+const FILE_TYPES: [(u16, Kind); 7] = [
+    (0o01, Kind::Fifo),
+    (0o02, Kind::CharDevice),
+    (0o04, Kind::Directory),
+    (0o06, Kind::BlockDevice),
+    (0o10, Kind::File),
+    (0o12, Kind::Symlink),
+    (0o14, Kind::Socket),
+];
+
 impl Attributes {
+    pub(super) fn of(entry: &Entry) -> Self {
+        let known = FILE_TYPES.into_iter().find(|(_, kind)| *kind == entry.kind);
+        Self {
+            mode: known.map_or(0, |(bits, _)| bits << 12) | (entry.mode & 0o7777) as u16,
+            uid: entry.uid,
+            gid: entry.gid,
+            modified: entry.mtime,
+            device: entry.device.unwrap_or_default(),
+            target: entry.link.clone(),
+            xattrs: entry.xattrs.clone(),
+        }
+    }
+
     fn into_entry(self) -> Entry {
-        // These are the values of Linux's `S_IFMT`.
-        let kind = match self.mode >> 12 {
-            0o01 => Kind::Fifo,
-            0o02 => Kind::CharDevice,
-            0o04 => Kind::Directory,
-            0o06 => Kind::BlockDevice,
-            0o10 => Kind::File,
-            0o12 => Kind::Symlink,
-            _ => Kind::Socket,
-        };
+        let known = FILE_TYPES
+            .into_iter()
+            .find(|(bits, _)| *bits == self.mode >> 12);
+        let kind = known.map_or(Kind::Socket, |(_, kind)| kind);
         Entry {
             kind,
             link: self.target,
@@ -141,12 +158,11 @@ impl Frames<'_> {
     }
 }
 
-/// Returns the volumes as they were at the recording's instant.
-pub(super) fn read<'a>(
+/// Returns the volumes as they were at the recording's instant. `store_of` gets the name of each.
+pub(crate) fn read<S: Store>(
     input: &mut dyn Read,
-    targets: &BTreeMap<String, PathBuf>,
-    check_room: CheckRoom<'a>,
-) -> io::Result<Vec<(String, Tree<'a>)>> {
+    store_of: &mut dyn FnMut(&str) -> io::Result<S>,
+) -> io::Result<Vec<(String, Tree<S>)>> {
     let mut frames = Frames {
         input: BufReader::new(input),
         message: Vec::new(),
@@ -160,16 +176,8 @@ pub(super) fn read<'a>(
     };
     let mut trees = Vec::new();
     for (name, epoch) in volumes {
-        let target = targets.get(&name).map(PathBuf::as_path);
-        trees.push((name, Tree::new(epoch.lineage, target, check_room)?));
-    }
-    if !targets
-        .keys()
-        .all(|wanted| wanted == super::LEDGERS || trees.iter().any(|(name, _)| name == wanted))
-    {
-        return Err(invalid(
-            "the recording lacks a volume that the backup lists",
-        ));
+        let tree = Tree::new(epoch.lineage, store_of(&name)?);
+        trees.push((name, tree));
     }
     let mut is_committed = false;
     loop {
@@ -182,13 +190,16 @@ pub(super) fn read<'a>(
             }
             Request::Manifest | Request::Hashes | Request::Ping | Request::Freezing => {}
             Request::Commit => is_committed = true,
-            Request::Done if is_committed => return Ok(trees),
+            // A reader reports damage to its source only at the end.
+            Request::Done if is_committed => {
+                return io::copy(&mut frames.input, &mut io::sink()).map(|_| trees);
+            }
             _ => return Err(invalid("the recording has no complete instant")),
         }
     }
 }
 
-fn apply(tree: &mut Tree<'_>, change: Change, data: &[u8]) -> io::Result<()> {
+fn apply(tree: &mut Tree<impl Store>, change: Change, data: &[u8]) -> io::Result<()> {
     match change {
         Change::Write { id, offset } => {
             // Zeros beyond the file's end need no write, and most files end within their last block.
@@ -203,14 +214,22 @@ fn apply(tree: &mut Tree<'_>, change: Change, data: &[u8]) -> io::Result<()> {
         Change::Punch { id, offset, blocks } => {
             tree.clear(id, offset, usize::from(blocks) * BLOCK_BYTES)
         }
+        Change::Known {
+            id,
+            offset,
+            position,
+        } => tree.reuse(id, offset, position),
         Change::Record(Record::Attributes(id, attributes)) => {
             tree.set_entry(id, attributes.into_entry())
         }
         Change::Record(Record::State {
-            id, identity, size, ..
+            id,
+            identity,
+            stamp,
+            size,
         }) => {
             tree.set_identity(id, identity);
-            tree.set_size(id, size)
+            tree.set_state(id, FileState { size, stamp })
         }
         Change::Record(Record::Remove(id)) => tree.remove(id),
         Change::Record(Record::Link {

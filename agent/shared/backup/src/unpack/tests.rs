@@ -47,7 +47,7 @@ impl Recorder {
         self.record(Record::State {
             id,
             identity: 0,
-            _stamp: 0,
+            stamp: 0,
             size,
         });
     }
@@ -81,7 +81,7 @@ fn the_last_pass_wins_and_no_cut_passes() {
         recorder.link(0, name, id);
     }
     recorder.content(1, b"last", 6);
-    let key = Tree::new(0, None, &|_, _| Ok(())).unwrap().key(0, b"gone");
+    let key = Tree::new(0, None::<Spool<'_>>).key(0, b"gone");
     recorder.record(Record::Unlink(key));
     recorder.record(Record::Remove(2));
     recorder.inode(2, 0o100644, b"");

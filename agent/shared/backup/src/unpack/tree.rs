@@ -1,25 +1,18 @@
-//! One volume's inodes and names. A recording may change any of them until its end, so the content
-//! of files waits in a *spool*: a directory beside the target, with one file for each inode.
+//! One volume's inodes and names, which a recording may change until its end.
 
-use super::{CheckRoom, Summary, Totals, invalid, metadata};
+use super::metadata::Created;
+use super::{Summary, Totals, invalid};
 use skep_tree::{Entry, Kind};
 use std::collections::{HashMap, HashSet};
-use std::fs::{self, File};
-use std::io::{self, Seek as _, SeekFrom, Write as _};
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::io;
 
-pub(super) type Id = u32;
+pub(crate) type Id = u32;
 /// The hash of a directory's ID and a name in it.
 pub(super) type LinkKey = [u8; 12];
 
 const ROOT: Id = 0;
 /// The most inodes, and the most names, of a volume. A replica takes no more.
 const FILES_MAX: usize = 1_000_000;
-/// The free space is looked up each time that this many bytes have been written.
-const ROOM_CHECK_BYTES: u64 = 4 << 20;
-/// A new file takes about this much space, whatever its size.
-const FILE_BYTES_MIN: u64 = 4096;
 
 struct Link {
     parent: Id,
@@ -27,104 +20,67 @@ struct Link {
     child: Id,
 }
 
-pub(super) struct Tree<'a> {
+/// What a recording says of a regular file, after its content.
+#[derive(Clone, Copy)]
+pub(crate) struct FileState {
+    pub(crate) size: u64,
+    /// While the file has it on its board, it is unchanged. 0 says nothing.
+    pub(crate) stamp: u64,
+}
+
+/// One name of an inode that is no directory.
+pub(crate) struct Leaf<'a> {
+    pub(crate) id: Id,
+    pub(crate) name: &'a [u8],
+    pub(crate) entry: &'a Entry,
+    /// How many names the inode has.
+    pub(crate) names: u32,
+    pub(crate) is_last_name: bool,
+}
+
+/// Takes the content of a volume's files in any order, and then its directories from the root down. A `length` is that
+/// of a file before the call.
+pub(crate) trait Store {
+    type Directory;
+
+    fn write(&mut self, id: Id, offset: u64, bytes: &[u8]) -> io::Result<()>;
+    /// Writes the piece at this position of the recording's basis, and returns its length.
+    fn reuse(&mut self, id: Id, offset: u64, position: u32) -> io::Result<u64>;
+    fn set_state(&mut self, id: Id, state: FileState, length: u64) -> io::Result<()>;
+    fn remove(&mut self, id: Id, length: u64) -> io::Result<()>;
+
+    fn enter_root(&mut self) -> io::Result<Self::Directory>;
+    fn enter(&mut self, parent: &Self::Directory, name: &[u8]) -> io::Result<Self::Directory>;
+    fn add(&mut self, directory: &mut Self::Directory, leaf: &Leaf<'_>) -> io::Result<Created>;
+    /// The root has no `parent`.
+    fn leave(
+        &mut self,
+        directory: Self::Directory,
+        name: &[u8],
+        entry: &Entry,
+        parent: Option<&mut Self::Directory>,
+    ) -> io::Result<Created>;
+}
+
+pub(crate) struct Tree<S> {
     link_key: [u8; 32],
-    /// The `size` of each is the present length of its file in the spool.
+    /// The `size` of each is the present length of its file in the store.
     inodes: HashMap<Id, Entry>,
     links: HashMap<LinkKey, Link>,
     /// What identifies each inode on the node's disk. A tar archive does not tell.
     identities: HashMap<Id, u64>,
-    /// `None` if the volume is only counted.
-    spool: Option<Spool<'a>>,
+    store: S,
 }
 
-struct Spool<'a> {
-    dir: PathBuf,
-    target: PathBuf,
-    open: Option<(Id, Arc<File>)>,
-    check_room: CheckRoom<'a>,
-    /// How many more bytes the last look at the free space has allowed.
-    allowance: u64,
-    #[cfg(target_os = "linux")]
-    writeback: skep_tree::Writeback,
-}
-
-impl Spool<'_> {
-    fn path(&self, id: Id) -> PathBuf {
-        self.dir.join(id.to_string())
-    }
-
-    fn reserve(&mut self, bytes: u64) -> io::Result<()> {
-        if self.allowance < bytes {
-            self.allowance = bytes.max(ROOM_CHECK_BYTES);
-            (self.check_room)(&self.dir, self.allowance)?;
-        }
-        self.allowance -= bytes;
-        Ok(())
-    }
-
-    fn file(&mut self, id: Id) -> io::Result<Arc<File>> {
-        if let Some((_, file)) = self.open.as_ref().filter(|(open, _)| *open == id) {
-            return Ok(file.clone());
-        }
-        self.reserve(FILE_BYTES_MIN)?;
-        let mut options = File::options();
-        let file = Arc::new(
-            options
-                .write(true)
-                .create(true)
-                .truncate(false)
-                .open(self.path(id))?,
-        );
-        self.open = Some((id, file.clone()));
-        Ok(file)
-    }
-
-    fn write(&mut self, id: Id, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.reserve(bytes.len() as u64)?;
-        let file = self.file(id)?;
-        file.as_ref().seek(SeekFrom::Start(offset))?;
-        file.as_ref().write_all(bytes)?;
-        // Unpaced writes to a slow card would hold up the node's other writers.
-        #[cfg(target_os = "linux")]
-        self.writeback.wrote(&file, bytes.len())?;
-        Ok(())
-    }
-}
-
-impl Drop for Spool<'_> {
-    fn drop(&mut self) {
-        self.open = None;
-        // It has only files that no name refers to, or that the target has too.
-        let _ = fs::remove_dir_all(&self.dir);
-    }
-}
-
-impl<'a> Tree<'a> {
-    pub(super) fn new(
-        lineage: u64,
-        target: Option<&Path>,
-        check_room: CheckRoom<'a>,
-    ) -> io::Result<Self> {
-        let spool = target.map(|target| {
-            let dir = target.with_added_extension("spool");
-            metadata::create_private_dir(&dir).map(|()| Spool {
-                dir,
-                target: target.to_owned(),
-                open: None,
-                check_room,
-                allowance: 0,
-                #[cfg(target_os = "linux")]
-                writeback: skep_tree::Writeback::default(),
-            })
-        });
-        Ok(Self {
+impl<S: Store> Tree<S> {
+    pub(super) fn new(lineage: u64, store: S) -> Self {
+        Self {
             link_key: blake3::derive_key("skep replica 1", &lineage.to_le_bytes()),
             inodes: HashMap::new(),
             links: HashMap::new(),
             identities: HashMap::new(),
-            spool: spool.transpose()?,
-        })
+            store,
+        }
     }
 
     pub(super) fn key(&self, parent: Id, name: &[u8]) -> LinkKey {
@@ -169,13 +125,7 @@ impl<'a> Tree<'a> {
         self.identities.remove(&id);
         let removed = self.inodes.remove(&id);
         // The recording may give its ID to another file.
-        match &mut self.spool {
-            Some(spool) if removed.is_some_and(|entry| entry.size > 0) => {
-                spool.open = None;
-                fs::remove_file(spool.path(id))
-            }
-            _ => Ok(()),
-        }
+        self.store.remove(id, removed.map_or(0, |entry| entry.size))
     }
 
     fn file_entry(&mut self, id: Id) -> io::Result<&mut Entry> {
@@ -189,9 +139,15 @@ impl<'a> Tree<'a> {
     pub(super) fn write(&mut self, id: Id, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let entry = self.file_entry(id)?;
         entry.size = entry.size.max(offset.saturating_add(bytes.len() as u64));
-        self.spool
-            .as_mut()
-            .map_or(Ok(()), |spool| spool.write(id, offset, bytes))
+        self.store.write(id, offset, bytes)
+    }
+
+    pub(super) fn reuse(&mut self, id: Id, offset: u64, position: u32) -> io::Result<()> {
+        self.file_entry(id)?;
+        let length = self.store.reuse(id, offset, position)?;
+        let entry = self.file_entry(id)?;
+        entry.size = entry.size.max(offset.saturating_add(length));
+        Ok(())
     }
 
     /// Writes zeros over what the file has in this range.
@@ -203,20 +159,20 @@ impl<'a> Tree<'a> {
         }
     }
 
-    pub(super) fn set_size(&mut self, id: Id, size: u64) -> io::Result<()> {
-        let entry = self.inodes.get_mut(&id);
-        let Some(entry) = entry.filter(|entry| entry.kind == Kind::File && entry.size != size)
+    pub(super) fn set_state(&mut self, id: Id, state: FileState) -> io::Result<()> {
+        let Some(entry) = self
+            .inodes
+            .get_mut(&id)
+            .filter(|entry| entry.kind == Kind::File)
         else {
             return Ok(());
         };
-        entry.size = size;
-        self.spool
-            .as_mut()
-            .map_or(Ok(()), |spool| spool.file(id)?.set_len(size))
+        self.store
+            .set_state(id, state, std::mem::replace(&mut entry.size, state.size))
     }
 
     pub(super) fn set_identity(&mut self, id: Id, identity: u64) {
-        if self.spool.is_none() && self.inodes.contains_key(&id) {
+        if self.inodes.contains_key(&id) {
             self.identities.insert(id, identity);
         }
     }
@@ -288,26 +244,21 @@ impl<'a> Tree<'a> {
         self.link(parent, name.to_vec(), id).map(|()| id)
     }
 
-    /// Builds the target, if there is one.
-    pub(super) fn build(mut self) -> io::Result<Totals> {
+    /// Gives its directories to the store, each with its entries in the order of their names.
+    pub(crate) fn build(mut self) -> io::Result<(Totals, S)> {
         let mut links: Vec<Link> = std::mem::take(&mut self.links).into_values().collect();
-        links.sort_unstable_by_key(|link| link.parent);
-        let mut names_left: HashMap<Id, u32> = HashMap::new();
+        links.sort_unstable_by(|one, other| {
+            (one.parent, &one.name).cmp(&(other.parent, &other.name))
+        });
+        let mut names: HashMap<Id, Names> = HashMap::new();
         for link in &links {
-            *names_left.entry(link.child).or_default() += 1;
+            names.entry(link.child).or_default().all += 1;
         }
         let root = self
             .inodes
             .get(&ROOT)
             .filter(|root| root.kind == Kind::Directory);
         let root = root.ok_or_else(|| invalid("a volume in the backup has no root"))?;
-        let mut top = None;
-        if let Some(spool) = &mut self.spool {
-            spool.open = None;
-            #[cfg(target_os = "linux")]
-            spool.writeback.finish()?;
-            top = Some(metadata::Directory::create(spool.target.clone())?);
-        }
         let children = |id: Id| {
             let first = links.partition_point(|link| link.parent < id);
             links[first..]
@@ -317,68 +268,76 @@ impl<'a> Tree<'a> {
         let mut totals = Totals::default();
         let mut entered = HashSet::from([ROOT]);
         let mut unvisited = links.len();
-        let mut levels = vec![(root, top, children(ROOT))];
-        while let Some((_, dir, remaining)) = levels.last_mut() {
-            let Some(link) = remaining.next() else {
-                // This is last, because new entries would change its times and inherit its ACL.
-                if let Some((entry, Some(dir), _)) = levels.pop() {
-                    metadata::apply(&dir.path, entry)?;
+        let mut levels = vec![Level {
+            name: &[],
+            entry: root,
+            directory: self.store.enter_root()?,
+            remaining: children(ROOT),
+        }];
+        while let Some(level) = levels.last_mut() {
+            let Some(link) = level.remaining.next() else {
+                if let Some(left) = levels.pop() {
+                    let parent = levels.last_mut().map(|parent| &mut parent.directory);
+                    totals.count(self.store.leave(
+                        left.directory,
+                        left.name,
+                        left.entry,
+                        parent,
+                    )?);
                 }
                 continue;
             };
             unvisited -= 1;
             let entry = self.inodes.get(&link.child);
             let entry = entry.ok_or_else(|| invalid("a name in the backup has no file"))?;
-            let path = dir.as_ref().map(|dir| dir.join(&link.name)).transpose()?;
             if entry.kind == Kind::Directory {
                 if !entered.insert(link.child) {
                     return Err(invalid("a directory in the backup has two names"));
                 }
-                let dir = path.map(metadata::Directory::create).transpose()?;
-                levels.push((entry, dir, children(link.child)));
+                let directory = self.store.enter(&level.directory, &link.name)?;
+                levels.push(Level {
+                    name: &link.name,
+                    entry,
+                    directory,
+                    remaining: children(link.child),
+                });
                 continue;
             }
-            let left = names_left.entry(link.child).or_default();
-            *left -= 1;
-            let is_last_name = *left == 0;
-            if entry.kind == Kind::File && is_last_name {
+            let names = names.entry(link.child).or_default();
+            names.visited += 1;
+            let leaf = Leaf {
+                id: link.child,
+                name: &link.name,
+                entry,
+                names: names.all,
+                is_last_name: names.visited == names.all,
+            };
+            if entry.kind == Kind::File && leaf.is_last_name {
                 totals.files += 1;
                 totals.bytes = totals.bytes.saturating_add(entry.size);
             }
-            if let Some((path, spool)) = path.zip(self.spool.as_ref()) {
-                let created = create(&spool.path(link.child), &path, entry, is_last_name);
-                let is_created = created.map_err(|error| skep_tree::at(&link.name, &error))?;
-                totals.skipped += u64::from(!is_created && entry.kind != Kind::Socket);
-            }
+            totals.count(self.store.add(&mut level.directory, &leaf)?);
         }
         if unvisited > 0 {
             return Err(invalid("the backup has files outside its directories"));
         }
-        Ok(totals)
+        Ok((totals, self.store))
     }
 }
 
-/// Gives an inode one of its names. Returns false if this system cannot have such a file.
-fn create(spooled: &Path, path: &Path, entry: &Entry, is_last_name: bool) -> io::Result<bool> {
-    // Two names may be one on a file system that ignores case, and a rename would replace the first.
-    if path.symlink_metadata().is_ok() {
-        return Err(io::ErrorKind::AlreadyExists.into());
-    }
-    if entry.kind != Kind::File {
-        return metadata::create_special(path, entry);
-    }
-    if !spooled.exists() {
-        File::create_new(spooled)?;
-    }
-    if is_last_name {
-        fs::rename(spooled, path)?;
-    } else if fs::hard_link(spooled, path).is_ok() {
-        // The last name sets the metadata, which might forbid another link.
-        return Ok(true);
-    } else {
-        fs::copy(spooled, path)?;
-    }
-    metadata::apply(path, entry).map(|()| true)
+/// Counts the names of one inode.
+#[derive(Default)]
+struct Names {
+    all: u32,
+    visited: u32,
+}
+
+/// A directory that is being built, with the links that it has yet to get.
+struct Level<'a, D, I> {
+    name: &'a [u8],
+    entry: &'a Entry,
+    directory: D,
+    remaining: I,
 }
 
 fn components(path: &[u8]) -> impl Iterator<Item = &[u8]> {

@@ -126,6 +126,15 @@ pub(super) fn error_code(body: &[u8]) -> Option<&str> {
     (is_word && code.len() <= CODE_BYTES_MAX).then_some(code)
 }
 
+/// Returns the explanation in a bucket's error document. The server is not trusted, so it has only printable ASCII.
+pub(super) fn error_message(body: &[u8]) -> Option<String> {
+    const MESSAGE_BYTES_MAX: usize = 200;
+    let (_, rest) = std::str::from_utf8(body).ok()?.split_once("<Message>")?;
+    let (message, _) = rest.split_once('<')?;
+    let printable = message.chars().filter(|letter| matches!(letter, ' '..='~'));
+    Some(printable.take(MESSAGE_BYTES_MAX).collect())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

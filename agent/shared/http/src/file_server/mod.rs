@@ -22,6 +22,7 @@ use hyper::header::{
     LAST_MODIFIED, LOCATION, RANGE,
 };
 use hyper::{Method, StatusCode, Uri};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use smol::future::{FutureExt as _, block_on};
 use std::cell::Cell;
 use std::io::{self, Read};
@@ -56,6 +57,8 @@ pub struct FileServer {
     /// The `Retry-After` of the last response.
     retry_after: Cell<Option<Duration>>,
     last_status: Cell<Option<StatusCode>>,
+    keeps_versions: Cell<bool>,
+    lacks_bucket: Cell<bool>,
 }
 
 /// All of a request but its URL.
@@ -115,6 +118,31 @@ pub struct Remainder {
     pub body: Box<dyn Read + Send>,
 }
 
+/// Returns the URL with its path in the form that a header allows, and that a bucket's server signs.
+fn encode_path(url: &str, is_bucket: bool) -> String {
+    const IN_BUCKET: &AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'-')
+        .remove(b'.')
+        .remove(b'_')
+        .remove(b'~')
+        .remove(b'/')
+        .remove(b'%');
+    let start = url
+        .match_indices('/')
+        .nth(2)
+        .map_or(url.len(), |(start, _)| start);
+    let encoded = if is_bucket {
+        IN_BUCKET
+    } else {
+        &AsciiSet::EMPTY
+    };
+    format!(
+        "{}{}",
+        &url[..start],
+        utf8_percent_encode(&url[start..], encoded)
+    )
+}
+
 impl FileError {
     pub fn into_message(self) -> String {
         match self {
@@ -136,7 +164,7 @@ impl FileServer {
     pub fn new(url: &str, proxy: &str) -> Result<Self> {
         let (bucket, plain_url) = Bucket::parse(url)?.unzip();
         let url = plain_url.as_deref().unwrap_or(url);
-        let parsed = Webhook::parse(url)?;
+        let parsed = Webhook::parse(&encode_path(url, bucket.is_some()))?;
         if url.contains(['?', '#']) {
             return Err(Error::invalid(
                 "invalid URL: it names a directory, and so has no ? or #",
@@ -162,6 +190,8 @@ impl FileServer {
             retry_pauses: &[],
             retry_after: Cell::default(),
             last_status: Cell::default(),
+            keeps_versions: Cell::default(),
+            lacks_bucket: Cell::default(),
         })
     }
 
@@ -182,6 +212,16 @@ impl FileServer {
     /// Returns the status of the response to the last request, if one has arrived.
     pub fn last_status(&self) -> Option<StatusCode> {
         self.last_status.get()
+    }
+
+    /// Returns true if a bucket has given a file a version, so that a deletion only hides it.
+    pub fn keeps_versions(&self) -> bool {
+        self.keeps_versions.get()
+    }
+
+    /// Returns true if the last error of a bucket's server was that it has no such bucket.
+    pub fn lacks_bucket(&self) -> bool {
+        self.lacks_bucket.get()
     }
 
     /// Repeats a request that a rate limit turns away. Otherwise one that always follows closely on
@@ -255,8 +295,33 @@ impl FileServer {
     /// # Errors
     /// The server does not send the file.
     pub fn get_from(&self, path: &str, offset: u64) -> Result<Remainder, FileError> {
-        let range = (offset > 0).then(|| (RANGE, format!("bytes={offset}-")));
+        self.get_range(path, offset, None)
+    }
+
+    /// Like [`Self::get_from`], but the server need not send what is at `end` and after it.
+    ///
+    /// # Errors
+    /// The server does not send the file.
+    pub fn get_range(
+        &self,
+        path: &str,
+        offset: u64,
+        end: Option<u64>,
+    ) -> Result<Remainder, FileError> {
+        let last = end
+            .map(|end| end.saturating_sub(1).to_string())
+            .unwrap_or_default();
+        let range =
+            (offset > 0 || end.is_some()).then(|| (RANGE, format!("bytes={offset}-{last}")));
         let mut response = self.follow(Method::GET, path, range.as_slice())?;
+        if end.is_some() && response.status() == StatusCode::RANGE_NOT_SATISFIABLE {
+            // The file ends before the range.
+            return Ok(Remainder {
+                offset,
+                file_size: None,
+                body: Box::new(io::empty()),
+            });
+        }
         self.check(path, &mut response)?;
         let mut remainder_offset = 0;
         let mut file_size = response.header(CONTENT_LENGTH).parse().ok();
@@ -398,6 +463,12 @@ impl FileServer {
         };
         self.retry_after.set(response.retry_after());
         self.last_status.set(Some(response.status()));
+        if !matches!(
+            response.header(HeaderName::from_static("x-amz-version-id")),
+            "" | "null"
+        ) {
+            self.keeps_versions.set(true);
+        }
         Ok(response)
     }
 
@@ -414,7 +485,9 @@ impl FileServer {
             && let Ok(Some(body)) = response.next_frame(ERROR_TIMEOUT)
             && let Some(code) = bucket::error_code(&body)
         {
+            self.lacks_bucket.set(code == "NoSuchBucket");
             text += &format!(" ({code})");
+            text.extend(bucket::error_message(&body).map(|message| format!(": {message}")));
         }
         match status {
             _ if status.is_success() => Ok(()),
@@ -426,6 +499,27 @@ impl FileServer {
             StatusCode::PROXY_AUTHENTICATION_REQUIRED => Err(FileError::Unavailable(text)),
             _ if status.is_server_error() => Err(FileError::Unavailable(text)),
             _ => Err(FileError::Refused(text)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_is_encoded_once() {
+        for (url, location) in [
+            (
+                "https://ann:a+b@nas/Läden/a%20b+c",
+                "https://nas/L%C3%A4den/a%20b+c",
+            ),
+            (
+                "s3+https://key:a/b@nas/shop/a+b=c%20?region=home",
+                "https://nas/shop/a%2Bb%3Dc%20",
+            ),
+        ] {
+            assert_eq!(FileServer::new(url, "").unwrap().location(), location);
         }
     }
 }

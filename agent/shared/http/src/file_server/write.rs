@@ -2,8 +2,11 @@
 
 use super::{FileError, FileServer, Request};
 use crate::client::{HttpResponse, UploadBody};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use hyper::header::{CACHE_CONTROL, CONTENT_LENGTH, HeaderName, IF_NONE_MATCH};
 use hyper::{Method, StatusCode};
+use md5::{Digest as _, Md5};
 use std::fs::File;
 use std::path::Path;
 
@@ -24,13 +27,25 @@ impl FileServer {
         self.conclude(path, response)
     }
 
+    fn upload_headers(&self, bytes: &[u8]) -> Vec<(HeaderName, String)> {
+        let mut headers = vec![(CACHE_CONTROL, "no-cache".to_owned())];
+        // With Object Lock, a bucket takes no file without a checksum.
+        if self.is_bucket() {
+            headers.push((
+                HeaderName::from_static("content-md5"),
+                STANDARD.encode(Md5::digest(bytes)),
+            ));
+        }
+        headers
+    }
+
     fn put_small(
         &self,
         path: &str,
         bytes: &[u8],
         condition: Option<(HeaderName, String)>,
     ) -> Result<HttpResponse, FileError> {
-        let mut headers = vec![(CACHE_CONTROL, "no-cache".to_owned())];
+        let mut headers = self.upload_headers(bytes);
         headers.extend(condition);
         let mut request = Request {
             headers: &headers,
@@ -80,7 +95,7 @@ impl FileServer {
     /// The server does not take the file.
     pub fn put_large(&self, path: &str, bytes: &[u8]) -> Result<(), FileError> {
         let request = Request {
-            headers: &[(CACHE_CONTROL, "no-cache".to_owned())],
+            headers: &self.upload_headers(bytes),
             body: &|| Ok(UploadBody::from_bytes(bytes.to_vec())),
             progress: Some(&|_| {}),
             ..Request::new(Method::PUT)
@@ -153,7 +168,15 @@ impl FileServer {
     /// # Errors
     /// The server keeps the file.
     pub fn delete(&self, path: &str) -> Result<(), FileError> {
-        let response = self.send_to(path, &Request::new(Method::DELETE))?;
+        let request = Request {
+            // Nextcloud would keep the file in its trash bin, where it still takes room.
+            headers: &[(
+                HeaderName::from_static("x-nc-skip-trashbin"),
+                "true".to_owned(),
+            )],
+            ..Request::new(Method::DELETE)
+        };
+        let response = self.send_to(path, &request)?;
         match self.conclude(path, response) {
             Err(FileError::NotFound(_)) => Ok(()),
             result => result,

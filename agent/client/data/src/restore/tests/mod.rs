@@ -113,7 +113,6 @@ fn backup_of(specs: &[ServiceSpec]) -> Opened {
         ..SavedVolume::default()
     });
     Opened {
-        state_file: Vec::new(),
         state: Backup::encode(&state, 1),
         has_volumes: true,
         index: Index {

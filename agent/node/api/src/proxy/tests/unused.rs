@@ -171,7 +171,7 @@ impl SwarmImages for Stub {
 
 impl Backups for Stub {
     unsupported! {
-        async fn record_volumes(Vec<String>, Vec<BoundPath>, Duration) -> Result<ExportStream>;
+        async fn record_volumes(Vec<String>, Vec<BoundPath>, Duration, skep_model::backup::RecordingBasis) -> Result<ExportStream>;
         async fn begin_restore(RestoreWithVolumes) -> Result<RestoreProgress>;
         async fn stage_volumes(&str, VolumeUpload) -> Result<()>;
         async fn finish_restore(&str, RestoreWithVolumes) -> Result<RestoreProgress>;

@@ -57,6 +57,11 @@ impl Session {
         saved.ok_or_else(|| Error::invalid(format!("the restore has no volume {number}")))
     }
 
+    /// It exists if the disk has refused some extended attributes of that volume.
+    fn bare_file(&self, number: usize) -> PathBuf {
+        self.dir.join(format!("{number}.bare"))
+    }
+
     fn done_file(&self, number: usize) -> PathBuf {
         self.dir.join(format!("{number}.done"))
     }
@@ -392,6 +397,9 @@ impl RestoreStaging {
             };
             let kept = kept.map_err(|error| error.context(format!("failed to restore {title}")))?;
             self.executor.note_placed(title);
+            if session.bare_file(*number).exists() {
+                notes.push(format!("The files of {title} lack the extended attributes or ACLs that this disk cannot store."));
+            }
             notes
                 .extend(kept.map(|kept| format!("The files that {title} had are kept as {kept}.")));
         }
@@ -416,14 +424,21 @@ fn unpack_upload(
     let parents = targets.values().filter_map(|target| target.parent());
     let disks: Vec<File> = parents.map(File::open).collect::<io::Result<_>>()?;
     let ledgers = session.dir.join(LEDGERS);
-    if matches!(upload.format, UploadFormat::Tar) {
+    let totals = if matches!(upload.format, UploadFormat::Tar) {
         let target = targets.values().next().map(PathBuf::as_path);
-        unpack::tar(&mut upload.data, target, &check_room)?;
+        let totals = unpack::tar(&mut upload.data, target, &check_room)?;
+        targets.keys().map(|name| (name.clone(), totals)).collect()
     } else {
         targets.insert(LEDGERS.to_owned(), ledgers.clone());
-        unpack::recording(&mut upload.data, &targets, &check_room)?;
-    }
+        unpack::recording(&mut upload.data, &targets, &check_room)?
+    };
     for (number, name) in &upload.names {
+        if totals
+            .get(name)
+            .is_some_and(|totals| totals.without_attributes > 0)
+        {
+            File::create(session.bare_file(*number))?;
+        }
         let saved = session.plan.volumes.get(number);
         let identity = saved.and_then(|saved| saved.identity.as_ref());
         if let Some((dir, identity)) = targets.get(name).zip(identity) {

@@ -1,13 +1,11 @@
-//! Seals the files of a series, and writes and reads an object as a stream of parts.
+//! Seals the files of a series, and reads and removes the objects that 0.5.0 has written as streams of parts.
 
-use super::{Files, Object};
-use ring::aead::{Aad, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce};
+use super::Files;
+use super::index::Object;
+use ring::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce};
 use ring::rand::{SecureRandom as _, SystemRandom};
-use std::io::{self, Cursor, Read, Write};
+use std::io::{self, Cursor, Read};
 use std::sync::Arc;
-
-/// The content of one part. A night holds three parts in memory.
-pub(super) const PART_BYTES: usize = 4 << 20;
 
 /// The directory of one series, with its key.
 #[derive(Clone)]
@@ -15,7 +13,6 @@ pub(super) struct Vault {
     pub(super) files: Arc<dyn Files>,
     pub(super) number: usize,
     pub(super) key: Arc<LessSafeKey>,
-    pub(super) part_bytes: usize,
 }
 
 impl Vault {
@@ -61,15 +58,6 @@ impl Vault {
         self.files.has(&self.path(&part_name(object, number)))
     }
 
-    pub(super) fn has(&self, object: &Object) -> io::Result<bool> {
-        for number in 1..=object.parts {
-            if !self.has_part(&object.name, number)? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
     /// Removes the last part first, so that the next attempt finds all that this one leaves.
     pub(super) fn remove(&self, object: &str) -> io::Result<()> {
         /// Ends the search on a server that claims to have every file.
@@ -91,70 +79,10 @@ impl Vault {
             part: Cursor::default(),
         }
     }
-
-    pub(super) fn writer(&self, name: String) -> ObjectWriter {
-        ObjectWriter {
-            vault: self.clone(),
-            object: Object {
-                name,
-                ..Object::default()
-            },
-            pending: Vec::with_capacity(self.part_bytes + MAX_TAG_LEN + NONCE_LEN),
-            failure: None,
-        }
-    }
 }
 
 fn part_name(object: &str, number: u64) -> String {
     format!("{object}.{number}")
-}
-
-pub struct ObjectWriter {
-    vault: Vault,
-    object: Object,
-    pending: Vec<u8>,
-    /// An object with a hole must never be finished.
-    failure: Option<String>,
-}
-
-impl ObjectWriter {
-    fn write_part(&mut self) -> io::Result<()> {
-        self.object.parts += 1;
-        self.object.bytes += self.pending.len() as u64;
-        let name = part_name(&self.object.name, self.object.parts);
-        let sealed = self.vault.seal(&name, &mut self.pending);
-        let written = sealed.and_then(|()| self.vault.put(&name, &self.pending));
-        self.pending.clear();
-        written.inspect_err(|error| self.failure = Some(error.to_string()))
-    }
-
-    pub fn finish(mut self) -> io::Result<Object> {
-        self.flush()?;
-        if !self.pending.is_empty() {
-            self.write_part()?;
-        }
-        Ok(self.object)
-    }
-}
-
-impl Write for ObjectWriter {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.flush()?;
-        let count = bytes.len().min(self.vault.part_bytes - self.pending.len());
-        self.pending.extend_from_slice(&bytes[..count]);
-        if self.pending.len() == self.vault.part_bytes {
-            self.write_part()?;
-        }
-        Ok(count)
-    }
-
-    /// Only reports an earlier failure.
-    fn flush(&mut self) -> io::Result<()> {
-        match &self.failure {
-            Some(failure) => Err(io::Error::other(failure.clone())),
-            None => Ok(()),
-        }
-    }
 }
 
 pub(super) struct ObjectReader {
