@@ -36,7 +36,7 @@ pub(super) fn evaluate(
             files = merged;
         }
         let history: StackHistory = state.record(stack).unwrap_or_default();
-        changes = put(state, stack, &with_earlier(files, earlier, &history))?;
+        changes = put_what_fits(state, stack, with_earlier(files, earlier, &history))?;
     }
     Ok(Accepted {
         changes,
@@ -110,6 +110,30 @@ fn check(stack: &str, files: &ProjectFiles) -> Result<(), ApiError> {
         )));
     }
     Ok(())
+}
+
+/// The stored files must not pass for the current ones, so a project without room names its largest files in place
+/// of having them.
+fn put_what_fits(
+    state: &State,
+    stack: &str,
+    mut files: ProjectFiles,
+) -> Result<Vec<Change>, ApiError> {
+    loop {
+        let refusal = match put(state, stack, &files) {
+            Ok(changes) => return Ok(changes),
+            Err(refusal) => refusal,
+        };
+        if files.earlier.pop().is_none() {
+            let largest = files
+                .files
+                .iter()
+                .max_by_key(|(_, file)| file.bytes().map(|bytes| bytes.len()));
+            let path = largest.ok_or(refusal)?.0.clone();
+            files.files.remove(&path);
+            files.left_out.insert(path);
+        }
+    }
 }
 
 /// When the quota is used up, the projects that have neither services nor data make room.
@@ -219,6 +243,43 @@ mod tests {
             let outcome = evaluate(&State::default(), "shop", project(&[(path, size)]), true);
             assert_eq!(outcome.is_ok(), is_valid, "{path}");
         }
+    }
+
+    #[test]
+    fn a_project_without_room_has_its_current_small_files_and_names_the_others() {
+        let mut state = State::default();
+        for number in 0..6 {
+            let mut service = Service {
+                id: number.to_string().as_str().into(),
+                ..Service::default()
+            };
+            service.spec.name = number.to_string();
+            service
+                .spec
+                .labels
+                .insert(STACK_LABEL.into(), number.to_string());
+            state.apply(
+                state.version() + 1,
+                WallTime(1),
+                vec![Change::PutService(Box::new(service))],
+            );
+            let size = if number == 0 { 1 } else { FILE_BYTES_MAX };
+            keep(
+                &mut state,
+                &number.to_string(),
+                project(&[("compose.yaml", size)]),
+                true,
+            );
+        }
+        keep(
+            &mut state,
+            "0",
+            project(&[("compose.yaml", 2), (".env", FILE_BYTES_MAX - 2)]),
+            true,
+        );
+        let stored: ProjectFiles = state.record("0").unwrap();
+        assert_eq!(stored.bytes(), 2);
+        assert_eq!(Vec::from_iter(stored.left_out), [".env"]);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use std::path::Path;
 pub(super) fn send(target: &Target, files: ProjectFiles) {
     if let Err(error) = try_to_send(target, files) {
         let consequence = format!(
-            "backups lack these Compose files of project {} until it is deployed again",
+            "backups lack some of the Compose files of project {} until it is deployed again",
             target.stack
         );
         go_on_without(&consequence, &error.message);
