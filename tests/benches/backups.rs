@@ -1,5 +1,5 @@
 //! Measures a backup and a restore from a laptop beside `tar` through ssh, and what one board pays
-//! for a release's restore point and for the nightly example.
+//! for a release's restore point.
 
 use crate::process::anonymous_if_running;
 use crate::report::{Budget, Report, median};
@@ -111,34 +111,20 @@ fn release(shop: &mut Shop) -> (Duration, f64) {
 }
 
 fn measure_changes(report: &mut Report) {
-    let [(plain_time, plain_writes, _), (time, writes, shop)] =
-        [false, true].map(|is_replicated| {
-            let mut shop = shop_with_files(10, is_replicated);
-            // The first point copies the whole volume.
-            release(&mut shop);
-            if is_replicated {
-                shop.wait_for_text("volume points shop_data", "before revision 2");
-            }
-            let (times, writes): (Vec<_>, Vec<_>) = (0..3).map(|_| release(&mut shop)).unzip();
-            let mean_writes = writes.iter().sum::<f64>() / 3.0;
-            (median(times), mean_writes, is_replicated.then_some(shop))
-        });
+    let [(plain_time, plain_writes), (time, writes)] = [false, true].map(|is_replicated| {
+        let mut shop = shop_with_files(10, is_replicated);
+        // The first point copies the whole volume.
+        release(&mut shop);
+        if is_replicated {
+            shop.wait_for_text("volume points shop_data", "before revision 2");
+        }
+        let (times, writes): (Vec<_>, Vec<_>) = (0..3).map(|_| release(&mut shop)).unzip();
+        let mean_writes = writes.iter().sum::<f64>() / 3.0;
+        (median(times), mean_writes)
+    });
     let longer = time.saturating_sub(plain_time);
     let label = "a release's point on one board: more time";
     report.add_time(label, longer, None, Budget::AtMost(1_000.0));
     let more = writes - plain_writes;
     report.add_row("  more written", "MB", more, None, Budget::AtMost(30.0));
-
-    let shop = shop.expect("the second shop is kept");
-    shop.deploy_nightly_backup("");
-    let [first, second] = [(); 2].map(|()| {
-        change_ten_megabytes(&shop);
-        let night = &mut shop.shell("skep service update --force backup_nightly");
-        run_with_timeout(TIMEOUT, night).ok();
-        let repository = shop.on_card(0, "srv/usb/restic");
-        let size = shop.run(&format!("du -sb {} | cut -f1", repository.display()));
-        size.ok().parse::<f64>().expect("du prints a number") / 1e6
-    });
-    let label = "the nightly example's second night";
-    report.add_row(label, "MB", second - first, None, Budget::AtMost(50.0));
 }

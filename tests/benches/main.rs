@@ -45,7 +45,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 /// A named group of measurements that share their setup.
 type Group = (&'static str, fn(&mut Report));
 
-const GROUPS: [Group; 31] = [
+const GROUPS: [Group; 32] = [
     ("sizes", sizes::measure),
     ("start", start::measure),
     ("service", service::measure),
@@ -73,6 +73,7 @@ const GROUPS: [Group; 31] = [
     ("volumes", volumes::measure),
     ("backups", backups::measure),
     ("nights", nights::measure),
+    ("nights-memory", nights::measure_memories),
     ("requests", requests::measure),
     ("images", images::measure),
     ("crowds", full_size::measure),

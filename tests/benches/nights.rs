@@ -1,4 +1,4 @@
-//! Measures the nightly backup beside restic. Both save the same volume of one board to a directory on its machine.
+//! Measures the nightly backup beside Debian 13's restic. Both save the same volume of one board to a directory on its machine.
 
 use crate::process::anonymous_if_running;
 use crate::report::{Budget, Report};
@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(3_600);
 const PHRASE: &str = "--passphrase-file ../passphrase";
-const RESTIC: &str = "restic -q --cache-dir ../cache -p ../passphrase -r ../usb/restic";
 
 /// Returns a shop whose board has the directory `usb` of the laptop at `/srv/usb`.
 fn shop_with_disk() -> Shop {
@@ -40,14 +39,18 @@ fn megabytes(shop: &Shop, dir: &str) -> f64 {
     sum.ok().parse::<f64>().expect("awk prints a number") / 1e6
 }
 
-pub(crate) fn measure(report: &mut Report) {
-    measure_beside_restic(report);
+pub(crate) fn measure_memories(report: &mut Report) {
     for gigabytes in [10, 100] {
         measure_memory(report, gigabytes);
     }
 }
 
-fn measure_beside_restic(report: &mut Report) {
+pub(crate) fn measure(report: &mut Report) {
+    let program = skep_tests::target().join("docker-trixie/usr/bin/restic");
+    let restic = format!(
+        "{} -q --cache-dir ../cache -p ../passphrase -r ../usb/restic",
+        program.display()
+    );
     let shop = shop_with_disk();
     let data = shop
         .on_card(0, "volumes/shop_data/_data")
@@ -61,8 +64,8 @@ fn measure_beside_restic(report: &mut Report) {
     time(&shop, &fill);
     // It writes 4 kB a second.
     shop.skep("exec -d shop-till-1 sh -c 'while sleep 1; do dd if=/dev/urandom of=/data/database bs=4k count=1 seek=7 conv=notrunc; done'").ok();
-    let peer = format!("{RESTIC} backup {data}");
-    shop.run(&format!("{RESTIC} init")).ok();
+    let peer = format!("{restic} backup {data}");
+    shop.run(&format!("{restic} init")).ok();
     let first = time(
         &shop,
         &format!("skep backup schedule {PHRASE} /srv/usb/skep"),
@@ -110,7 +113,7 @@ fn measure_beside_restic(report: &mut Report) {
     );
     let peer = time(
         &shop,
-        &format!("{RESTIC} dump latest {data}/50/ab >../photo"),
+        &format!("{restic} dump latest {data}/50/ab >../photo"),
     );
     report.add_time(
         "one photo back",
@@ -121,7 +124,7 @@ fn measure_beside_restic(report: &mut Report) {
     let copy = shop.on_card(0, "copy").display().to_string();
     let peer = time(
         &shop,
-        &format!("{RESTIC} restore latest --target {copy}; sync -f {copy}"),
+        &format!("{restic} restore latest --target {copy}; sync -f {copy}"),
     );
     shop.run(&format!("rm -r {copy}")).ok();
     let socket = shop.boards[0].socket().display().to_string();

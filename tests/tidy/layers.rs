@@ -365,7 +365,7 @@ pub(crate) const DAEMON: &[Row] = &[
     ),
     (
         "nightly",
-        &["client_process", "engine_handle"],
+        &["client_process", "engine_handle", "upgrade"],
         "it only starts a night's process, and records its end",
     ),
     (

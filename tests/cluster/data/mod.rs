@@ -7,7 +7,6 @@ mod edits;
 mod homes;
 mod identity;
 mod life;
-mod nightly;
 mod nights;
 mod points;
 mod restores;

@@ -107,6 +107,27 @@ fn a_missed_night_is_caught_up_and_has_no_earlier_backup_in_it() {
     assert!(shown.ok().contains("paused"), "{shown}");
 }
 
+/// Starts an S3 server on the laptop's port 8333, with the key `owner:secret`.
+fn start_bucket(shop: &Shop) -> Background {
+    let identities = r#"{"identities": [{"name": "owner", "actions": ["Admin", "Read", "Write", "List"],
+        "credentials": [{"accessKey": "owner", "secretKey": "secret"}]}]}"#;
+    fs::write(shop.laptop.path("s3.json"), identities).unwrap();
+    let address = shop.laptop.node.address();
+    let server = Background::start(&mut shop.shell(&format!(
+        "cd ..; mkdir bucket; exec ${{SKEP_S3_SERVER:?}} server -dir=bucket -ip={address} -s3 \
+         -s3.config=s3.json -master.volumeSizeLimitMB=100 -volume.max=64 -master.telemetry=false"
+    )));
+    within(
+        PATIENCE,
+        "the server refuses a request without a key",
+        || {
+            let reply = shop.run(&format!("curl -s --noproxy '*' http://{address}:8333/shop"));
+            reply.out.contains("AccessDenied").then_some(())
+        },
+    );
+    server
+}
+
 #[test]
 fn a_bucket_gets_much_data_from_a_small_process() {
     // The rest of 64 MB is for the program itself, which is far larger here than in a release.
@@ -115,7 +136,7 @@ fn a_bucket_gets_much_data_from_a_small_process() {
     shop.card_megabytes = 600;
     shop.start(1);
     shop.in_till("head -c 300000000 /dev/urandom >/data/large");
-    let _server = super::nightly::start_bucket(&shop);
+    let _server = start_bucket(&shop);
     let address = shop.laptop.node.address();
     let url = format!("s3+http://owner:secret@{address}:8333/shop");
     let agent = shop.boards[0].agent_pid();

@@ -1,7 +1,5 @@
 //! Boards with cards, the owner's laptop, and the project `shop`, whose till has its sales in `/data`.
 
-mod nightly;
-
 use crate::{CmdOutput, Lan, Laptop, Node, run, run_with_timeout, sample, within};
 use std::fs;
 use std::path::PathBuf;

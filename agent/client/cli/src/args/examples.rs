@@ -79,6 +79,9 @@ skep swarm init --restore swarm.backup
 skep swarm backup --with-volumes --with-images -o site.backup
 skep backup schedule /mnt/usb/skep
 skep backup schedule --passphrase-file passphrase https://USER:PASSWORD@nas.lan/skep
+skep backup schedule --at 01:00 --keep daily=14,monthly=12
+skep backup ls /mnt/usb/skep shop_data/photos
+skep backup extract /mnt/usb/skep#1.4 shop_data/photos/cat.jpg
 skep backup restore /mnt/usb/skep
 skep backup create
 skep backup create -o site.backup

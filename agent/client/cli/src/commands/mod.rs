@@ -3,7 +3,6 @@
 mod access;
 mod alert;
 mod backup;
-mod backup_files;
 mod backup_schedule;
 mod bundle;
 mod card;

@@ -26,6 +26,8 @@ const TRIES_MAX: u32 = 3;
 const PASSES_MAX: u32 = 4;
 /// A pass that copied this briefly leaves too little behind to be worth another.
 const SHORT_PASS: Duration = Duration::from_millis(100);
+/// The same for a night, which would otherwise spend most of its time in reading a busy database again.
+const SHORT_NIGHTLY_PASS: Duration = Duration::from_secs(2);
 /// After each further overrun, one more round leaves its pause unused, up to this many. A round
 /// with better chances uses it.
 const BACKOFF_ROUNDS_MAX: u32 = 7;
@@ -215,10 +217,13 @@ impl<'a> Round<'a> {
 
     /// Repeats passes for as long as they get shorter.
     fn catch_up(&mut self, pause: &dyn Pause, mut cost: Cost) -> io::Result<Cost> {
+        let basis = self.volumes[0].source.basis.as_ref();
+        let is_later_night = basis.is_some_and(|basis| !basis.pieces.is_empty());
         let mut before = Duration::MAX;
         for _ in 0..PASSES_MAX {
             if is_hopeless(pause, &cost)
                 || cost.copying < SHORT_PASS
+                || is_later_night && cost.elapsed < SHORT_NIGHTLY_PASS
                 || cost.copying > before / 3 * 2
             {
                 break;

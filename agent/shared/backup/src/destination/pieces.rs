@@ -185,13 +185,14 @@ impl<'a, 'w> Pieces<'a, 'w> {
         let base = base
             .map(|id| self.writer.borrow_mut().read_piece(id))
             .transpose()?;
-        let mut bytes = base.unwrap_or_default();
-        for change in self.take_changes(place) {
-            let end = change.offset + change.bytes.len();
-            bytes.resize(bytes.len().max(end), 0);
-            bytes[change.offset..end].copy_from_slice(&change.bytes);
+        let mut bytes = vec![0; length];
+        let base = base.map(|bytes| Change { offset: 0, bytes });
+        for change in base.into_iter().chain(self.take_changes(place)) {
+            // The file may have been cut since.
+            let rest = bytes.get_mut(change.offset..).unwrap_or_default();
+            let count = rest.len().min(change.bytes.len());
+            rest[..count].copy_from_slice(&change.bytes[..count]);
         }
-        bytes.resize(length, 0);
         let id = self.writer.borrow_mut().store_piece(&bytes)?;
         self.set_piece(place, id, length as u64).map(|()| id)
     }

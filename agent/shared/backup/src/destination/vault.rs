@@ -46,7 +46,11 @@ impl Vault {
     pub(super) fn put(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let path = self.path(name);
         self.files.put(&path, bytes)?;
-        if self.files.get(&path)?.as_deref() == Some(bytes) {
+        if self
+            .files
+            .get(&path)?
+            .is_some_and(|stored| are_equal(&stored, bytes))
+        {
             return Ok(());
         }
         Err(io::Error::other(format!(
@@ -79,6 +83,16 @@ impl Vault {
             part: Cursor::default(),
         }
     }
+}
+
+/// The C library of the static binary compares byte by byte, which is slower than to hash.
+fn are_equal(one: &[u8], other: &[u8]) -> bool {
+    let (one_words, one_rest) = one.as_chunks();
+    let (other_words, other_rest) = other.as_chunks();
+    let mut pairs = one_words.iter().zip(other_words);
+    one.len() == other.len()
+        && one_rest == other_rest
+        && pairs.all(|(one, other)| u128::from_ne_bytes(*one) == u128::from_ne_bytes(*other))
 }
 
 fn part_name(object: &str, number: u64) -> String {

@@ -132,8 +132,9 @@ impl Attributes {
 
 struct Frames<'a> {
     input: BufReader<&'a mut dyn Read>,
-    message: Vec<u8>,
-    data: Vec<u8>,
+    /// The present frame's message and data. They are never cleared, which would take longer than to fill them.
+    parts: [Vec<u8>; 2],
+    data_length: usize,
 }
 
 impl Frames<'_> {
@@ -141,17 +142,18 @@ impl Frames<'_> {
         loop {
             let mut lengths = [[0; 4]; 2];
             self.input.read_exact(lengths.as_flattened_mut())?;
-            for (length, part) in lengths.into_iter().zip([&mut self.message, &mut self.data]) {
-                let length = u32::from_le_bytes(length) as usize;
-                if length > PART_BYTES_MAX {
-                    return Err(invalid("a frame of the recording is too long"));
-                }
-                part.resize(length, 0);
-                self.input.read_exact(part)?;
+            let lengths = lengths.map(|length| u32::from_le_bytes(length) as usize);
+            for (length, part) in lengths.into_iter().zip(&mut self.parts) {
+                let part = part.get_mut(..length);
+                self.input.read_exact(
+                    part.ok_or_else(|| invalid("a frame of the recording is too long"))?,
+                )?;
             }
+            let [message_length, data_length] = lengths;
+            self.data_length = data_length;
             // A keep-alive has no message.
-            if !self.message.is_empty() {
-                let request = postcard::from_bytes(&self.message);
+            if message_length > 0 {
+                let request = postcard::from_bytes(&self.parts[0][..message_length]);
                 return request.map_err(|_| invalid("a frame of the recording is malformed"));
             }
         }
@@ -165,8 +167,8 @@ pub(crate) fn read<S: Store>(
 ) -> io::Result<Vec<(String, Tree<S>)>> {
     let mut frames = Frames {
         input: BufReader::new(input),
-        message: Vec::new(),
-        data: Vec::new(),
+        parts: [(); 2].map(|()| vec![0; PART_BYTES_MAX]),
+        data_length: 0,
     };
     let opening = [frames.next()?, frames.next()?];
     let [Request::Version(VERSION), Request::Hello(volumes)] = opening else {
@@ -186,7 +188,7 @@ pub(crate) fn read<S: Store>(
                 let (_, tree) = trees
                     .get_mut(usize::from(place))
                     .ok_or_else(|| invalid("the recording changes an unknown volume"))?;
-                apply(tree, change, &frames.data)?;
+                apply(tree, change, &frames.parts[1][..frames.data_length])?;
             }
             Request::Manifest | Request::Hashes | Request::Ping | Request::Freezing => {}
             Request::Commit => is_committed = true,

@@ -285,7 +285,9 @@ fn assert_is_the_night_of_format_1(series: &Series) {
     assert_eq!(names, ["base", "shared", "day1", "index.json"]);
     assert_eq!(series.index().fleet, "own");
     assert!(stored.is_complete);
-    assert_eq!(stored.data, version(1, 0, "db1").data);
+    let mut expected = version(1, 0, "db1").data;
+    expected[0].was_continued = series.index().versions.len() > 1;
+    assert_eq!(stored.data, expected);
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! The commands that write, read and restore backups.
 
+mod files;
+
 use crate::args::command::{Arity, Command, Invocation};
 use crate::args::flags::Flags;
 use crate::opts;
@@ -192,7 +194,7 @@ fn describe(totals: Totals) -> String {
 fn list(inv: &Invocation) -> CliResult {
     let mut file = opts::backup::file(&inv.flags, &inv.operands[0]);
     if let Some(operand) = inv.operands.get(1) {
-        return super::backup_files::list(inv, &file, operand);
+        return files::list(inv, &file, operand);
     }
     file.is_quiet = inv.flags.bool("quiet");
     file.lists_all = !file.is_quiet;
