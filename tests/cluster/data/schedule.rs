@@ -130,8 +130,8 @@ fn start_bucket(shop: &Shop) -> Background {
 
 #[test]
 fn a_bucket_gets_much_data_from_a_small_process() {
-    // The rest of 64 MB is for the program itself, which is far larger here than in a release.
-    const PEAK_KB_MAX: u64 = 40_000;
+    // Half of this is for scrypt, which makes the key file.
+    const PEAK_KB_MAX: u64 = 64_000;
     let mut shop = Shop::prepare(Place::NamedVolume, false);
     shop.card_megabytes = 600;
     shop.start(1);

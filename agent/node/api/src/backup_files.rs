@@ -134,6 +134,7 @@ async fn describe<B: System>(call: Call<B>) -> Result<Reply> {
             disk: disk
                 .map(|disk| disk.display().to_string())
                 .unwrap_or_default(),
+            takes_repositories: true,
             has_backups,
             refusal: place.refusal(&mounts),
             warning: place.warning(),

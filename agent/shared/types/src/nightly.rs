@@ -73,6 +73,8 @@ pub struct BackupDirectory {
     /// The size of its disk, and how much of that is free. Both are 0 if they are unknown.
     pub disk_bytes: u64,
     pub free_bytes: u64,
+    /// A board with 0.5.0 serves no file of a repository.
+    pub takes_repositories: bool,
 }
 
 /// What the archive of one image has, without reading it.

@@ -68,7 +68,13 @@ impl Destination {
                         "no disk is mounted at {disk}: plug it in, and mount it"
                     ));
                 }
-                directory.refusal.clone()
+                let upgrade = || {
+                    "the nightly backup needs a newer skep on this board: run \"skep swarm upgrade\"".to_owned()
+                };
+                directory
+                    .refusal
+                    .clone()
+                    .or_else(|| (!directory.takes_repositories).then(upgrade))
             },
         )?;
         Ok(Self::Board(Arc::new(found)))

@@ -12,7 +12,6 @@ use std::time::{Duration, UNIX_EPOCH};
 pub(crate) enum Created {
     Whole,
     /// Its file system stores some of its extended attributes not at all.
-    #[cfg_attr(not(target_os = "linux"), expect(dead_code))]
     WithoutAttributes,
     Nothing,
 }
