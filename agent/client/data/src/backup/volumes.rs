@@ -173,7 +173,7 @@ pub(crate) fn save(
     save_part: SavePart<'_>,
 ) -> io::Result<()> {
     state_sizes(inventory);
-    let lacking = &mut gaps.volumes;
+    let mut lacking = Vec::new();
     for missing in &inventory.missing {
         let label = label(&missing.volume);
         notices::warn(format!("failed to back up {label}: {}", missing.reason));
@@ -198,6 +198,8 @@ pub(crate) fn save(
             }
         }
     }
+    // Named volumes come first: a gap such as "any others of n2" refers back to them.
+    gaps.volumes.splice(..0, lacking);
     Ok(())
 }
 
