@@ -9,7 +9,7 @@ const ITEMS_AHEAD: usize = 4;
 type Produce = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
 type Item = io::Result<Vec<u8>>;
 
-/// The function runs on a thread of its own from the first read on, so content that nobody reads costs nothing.
+/// The function runs on a thread that the first read starts, so unread content is never produced.
 pub(crate) struct Produced {
     produce: Option<Produce>,
     items: Option<Receiver<Item>>,

@@ -93,7 +93,7 @@ impl BoardFiles {
         found.pop().ok_or_else(|| reasons.join("\n").into())
     }
 
-    /// Asks the board about its directory again.
+    /// Requests the directory's current state from the node.
     pub(super) fn describe(&self) -> io::Result<BackupDirectory> {
         describe(&self.client, &self.directory.path)
     }

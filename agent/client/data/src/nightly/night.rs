@@ -87,7 +87,7 @@ impl Destination {
         }
     }
 
-    /// Says what the night has learnt about its room.
+    /// Adds the risks of the destination's storage to `risks`.
     fn report(&self, risks: &mut Vec<Risk>) -> io::Result<()> {
         match self {
             Self::Server(server) if server.keeps_versions() => notices::warn(

@@ -51,7 +51,7 @@ impl Server {
         self.connection().files.keeps_versions()
     }
 
-    /// Returns true if the server has said that the URL's bucket does not exist.
+    /// Returns true if the server has reported that the URL's bucket does not exist.
     pub(super) fn lacks_bucket(&self) -> bool {
         self.connection().files.lacks_bucket()
     }

@@ -190,7 +190,7 @@ pub(super) fn run(
     Ok(true)
 }
 
-/// Returns `None` if the hashes that are missing can be fetched from the replica. A recording has none to ask.
+/// Returns `None` if missing hashes can be fetched from the replica. A recording has no replica.
 fn hash_limit(source: &Source) -> Option<u64> {
     source
         .hash_bytes_max

@@ -166,7 +166,7 @@ impl Version {
 
     /// Returns whether it has something else in the place of this data, or data that has parted from it.
     pub fn replaces(&self, earlier: &Data) -> bool {
-        // What skep has set aside is made anew by each restore, and no service uses it.
+        // Each restore creates new set-aside volumes, and no service uses them.
         if SetAsideBy::of(&earlier.title).is_some() {
             return false;
         }

@@ -21,7 +21,7 @@
 //! | `writer`, `draft`, `pieces`, `journal` | add a backup |
 //! | `upkeep`, `retention` | check the repository, and free what no backup needs |
 //! | `snapshot`, `choice` | read a backup, and find the one that the owner means |
-//! | `risks` | say what the owner must know of a backup that has succeeded |
+//! | `risks` | list the warnings of a successful backup |
 //!
 //! Invariants:
 //! - The index or `unfinished` names a file before it is written, and until it is removed.

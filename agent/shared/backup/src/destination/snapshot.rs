@@ -216,7 +216,7 @@ impl Sections for SnapshotSections {
 /// A directory whose entries are being recorded.
 struct Recorded<'a> {
     inode: u32,
-    /// The rest of each chosen path that leads through it. An empty one chooses all.
+    /// The remaining components of each chosen path below it. An empty path selects everything.
     chosen: Vec<&'a [&'a [u8]]>,
 }
 

@@ -21,7 +21,7 @@ const USED_PERCENT_MIN_IF_FULL: u64 = 90;
 const BATCH_PACKS_MAX: usize = 32;
 
 impl Writer {
-    /// Reads the next share of the packs. It comes before the backup, which then stores anew what was damaged.
+    /// Verifies the next share of the packs. It runs first, so the backup stores damaged blobs again.
     pub(super) fn check_in_turn(&mut self) -> io::Result<()> {
         let vault = &self.series.vault;
         if vault

@@ -98,7 +98,7 @@ impl Store for Option<Spool<'_>> {
         let file = spool.file(id)?;
         file.as_ref().seek(SeekFrom::Start(offset))?;
         file.as_ref().write_all(bytes)?;
-        // Unpaced writes to a slow card would hold up the node's other writers.
+        // Unpaced writes to a slow card would block the node's other writers.
         #[cfg(target_os = "linux")]
         spool.writeback.wrote(&file, bytes.len())?;
         Ok(())

@@ -643,7 +643,7 @@ fn a_fleet_changes_only_its_own_series_or_that_of_the_one_that_it_has_replaced()
         3
     );
 
-    // Of a card and its clone, only the one that has begun last can store a backup.
+    // Of a card and its clone, only the writer that started last can store a backup.
     let mut clone = own.writer(&files).unwrap();
     clone.prepare(PHRASE, WallTime(0)).unwrap();
     own.night(&files).unwrap();
