@@ -2,9 +2,13 @@
 //!
 //! Invariant: a fleet that runs gets a backup each day, whatever its clock shows.
 
+use crate::state::State;
 use crate::view::View;
 use skep_model::calendar::trusted_time;
+use skep_model::data_restore::DataRestore;
 use skep_model::nightly::NightlyBackup;
+use skep_model::replication::{LocalPoint, PointOrder};
+use skep_model::site::Site;
 use skep_model::{Millis, WallTime};
 
 const DAY_SECONDS: i64 = 86_400;
@@ -23,6 +27,41 @@ pub fn time(view: View<'_>, wall: WallTime) -> Option<i64> {
     let state = view.state();
     let own = view.node_id().and_then(|id| state.node(id));
     trusted_time(wall, state.time(), own.map(|node| &node.description))
+}
+
+/// Returns true while a site that has never run anything has yet to get the data of its last backup. Its first
+/// release waits for that, because a service that starts without its data does more harm than one that waits.
+pub fn awaits_data(state: &State) -> bool {
+    let is_new = state.services().next().is_none()
+        && state
+            .record::<Site>("")
+            .is_some_and(|site| site.progress.releases.is_empty());
+    is_new
+        && state.record::<NightlyBackup>("").is_some_and(|record| {
+            let is_ordered = record.next().is_some_and(|schedule| schedule.is_ordered);
+            is_ordered && record.is_active() && !record.has_filled_card
+        })
+}
+
+/// Returns true if tasks may be stopped until the next night has ended.
+pub fn is_urgent(state: &State) -> bool {
+    state
+        .records::<PointOrder>()
+        .any(|(_, order)| order.takes_night)
+}
+
+/// Returns the backups that must stay whatever the retention says, each as `DEST#NAME`.
+pub fn points(state: &State) -> Vec<String> {
+    let local = state.records::<LocalPoint>();
+    let mut names: Vec<String> = local.filter_map(|(_, point)| point.night).collect();
+    if let Some(night) = state
+        .record::<DataRestore>("")
+        .and_then(|restore| restore.night)
+    {
+        names.push(night.point);
+        names.extend(night.displaced);
+    }
+    names
 }
 
 /// Returns the age in seconds of a backup that is too old.
@@ -65,12 +104,18 @@ impl Pace {
         };
     }
 
-    /// Returns whether an attempt begins now. `time` is that of [`time`].
-    pub fn is_due(&self, record: &NightlyBackup, now: Millis, time: Option<i64>) -> bool {
+    /// Returns whether an attempt begins now. `time` is that of [`time`], and `awaits_data` that of [`awaits_data`].
+    pub fn is_due(
+        &self,
+        record: &NightlyBackup,
+        now: Millis,
+        time: Option<i64>,
+        awaits_data: bool,
+    ) -> bool {
         if record.candidate.is_some() {
             return true;
         }
-        if record.schedule.is_none() || record.is_waiting {
+        if !record.is_active() {
             return false;
         }
         if record.answer.is_none() {
@@ -82,7 +127,7 @@ impl Pace {
             return false;
         }
         let last = record.last.as_ref();
-        if last.is_some_and(|night| night.failure.is_some()) {
+        if awaits_data || last.is_some_and(|night| night.failure.is_some()) {
             return true;
         }
         match (time, idle_ms) {
@@ -129,7 +174,7 @@ mod tests {
         for minute in 0..48 * 60_i64 {
             let now = Millis(minute.unsigned_abs() * 60_000);
             let time = start.map(|start| start + minute * 60);
-            if pace.is_due(&record, now, time) {
+            if pace.is_due(&record, now, time, false) {
                 let has_failed = minutes.len() < failures;
                 minutes.push(minute);
                 pace.note_end(now, has_failed);

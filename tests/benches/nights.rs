@@ -130,7 +130,7 @@ pub(crate) fn measure(report: &mut Report) {
     let socket = shop.boards[0].socket().display().to_string();
     let restore = time(
         &shop,
-        &format!("skep -H unix://{socket} backup restore --force {PHRASE} /srv/usb/skep"),
+        &format!("skep -H unix://{socket} backup restore --force {PHRASE} ../usb/skep"),
     );
     report.add_time(
         "a whole restore",

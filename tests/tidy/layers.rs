@@ -133,7 +133,11 @@ pub(crate) const CONTROL: &[Row] = &[
         &["view", "stack"],
         "it decides whose turn it is, and only reads the cluster state",
     ),
-    ("nightly", &["view"], "it only says when a backup is due"),
+    (
+        "nightly",
+        &["state", "view"],
+        "it only says when a backup is due, and what for",
+    ),
     (
         "updates",
         &["state", "view", "stack", "nightly"],
@@ -259,8 +263,8 @@ pub(crate) const DAEMON: &[Row] = &[
     ("floating", &["engine_handle"], "it only follows the engine"),
     (
         "data_restore",
-        &["engine_handle"],
-        "it takes its steps through the API",
+        &["client_process", "engine_handle", "nightly"],
+        "it takes its steps through the API, and reads a night in a process",
     ),
     (
         "host_paths",

@@ -57,8 +57,8 @@ impl Cards {
             "an earlier card is in use again, and lacks what the other has written: keep that one until \
              you have checked the data"
         } else {
-            "a new card has taken the place of one that had data, which is lost unless a backup service \
-             has restored it"
+            "a new card has taken the place of one that had data, which is lost unless a backup \
+             has brought it back"
         }
     }
 

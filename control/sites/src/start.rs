@@ -91,6 +91,12 @@ impl Poller {
                 until: memory.retry_at,
             };
         }
+        if kind == Kind::Release && facts.awaits_data {
+            return Need::Time {
+                reason: "the card first gets the data of the site's last backup".to_owned(),
+                until: facts.now.plus(OTHER_JOB_CHECK_MS),
+            };
+        }
         // A site that runs nothing yet has nothing to disturb.
         let is_exempt = job.ignores_window || kind == Kind::Release && facts.services.is_empty();
         let window = site.order.window.as_ref().filter(|_| !is_exempt);

@@ -113,11 +113,7 @@ fn after(
     request: NightlyRequest,
     moment: Moment,
 ) -> Result<Option<NightlyBackup>, ApiError> {
-    let ask = |record| NightlyBackup {
-        asked: moment.id,
-        answer: None,
-        ..record
-    };
+    let ask = |record: NightlyBackup| record.ask(moment.id);
     Ok(match (request, stored) {
         (
             NightlyRequest::Set(_) | NightlyRequest::Off | NightlyRequest::Adjust(_),
@@ -138,6 +134,8 @@ fn after(
                     ));
                 }
                 schedule.settings = schedule.settings.or(earlier.settings);
+                // Like `--now`, this says that the fleet out of whose backup the schedule came is gone.
+                schedule.former_fleet.clone_from(&earlier.former_fleet);
             }
             Some(ask(NightlyBackup {
                 candidate: Some(schedule),
@@ -172,9 +170,7 @@ fn after(
         (NightlyRequest::Adopt { schedule, fleet }, stored) => {
             check(&schedule)?;
             // One that still waits came out of an earlier restore, which the owner has now corrected.
-            let is_own = |record: &NightlyBackup| {
-                record.candidate.is_some() || record.schedule.is_some() && !record.is_waiting
-            };
+            let is_own = |record: &NightlyBackup| record.candidate.is_some() || record.is_active();
             let own = stored.filter(is_own);
             Some(own.unwrap_or_else(|| NightlyBackup::restored(schedule, fleet)))
         }
@@ -188,6 +184,7 @@ fn after(
 fn ended(mut record: NightlyBackup, mut night: Night, wall: WallTime) -> NightlyBackup {
     let risks = std::mem::take(&mut night.risks);
     record.answer.get_or_insert_with(|| night.clone());
+    record.has_filled_card |= night.has_filled_card;
     if let Some(candidate) = record.candidate.take() {
         // A mistyped destination must not end the backups that work.
         if night.stored.is_none() {

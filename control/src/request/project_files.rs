@@ -129,7 +129,8 @@ fn put_what_fits(
                 .files
                 .iter()
                 .max_by_key(|(_, file)| file.bytes().map(|bytes| bytes.len()));
-            let path = largest.ok_or(refusal)?.0.clone();
+            let (path, _) = largest.ok_or(refusal)?;
+            let path = path.clone();
             files.files.remove(&path);
             files.left_out.insert(path);
         }
@@ -279,7 +280,7 @@ mod tests {
         );
         let stored: ProjectFiles = state.record("0").unwrap();
         assert_eq!(stored.bytes(), 2);
-        assert_eq!(Vec::from_iter(stored.left_out), [".env"]);
+        assert_eq!(stored.left_out, [".env".to_owned()].into());
     }
 
     #[test]

@@ -10,6 +10,7 @@ use skep_model::data_restore::{
     DataRestore, Handover, RestoreOrder, RestorePlan, RestoreStage, RestoreStep, SavedSettings,
     StepAnswer,
 };
+use skep_model::nightly::NightlyBackup;
 use skep_model::replication::{LocalPoint, PointOrder, ReleaseStep, session_name};
 
 /// How long an ended restore keeps its record from the next one, so that its client learns the outcome.
@@ -128,12 +129,14 @@ pub(crate) fn begin(
 
 fn hold_of(restore: &DataRestore) -> Hold {
     let returning = restore.rollback.iter().map(|step| step.stack.clone());
+    let of_night = restore.night.iter().flat_map(|night| night.places.values());
     Hold {
         stacks: returning.collect(),
         volumes: restore
             .parts
             .iter()
             .flat_map(|part| part.volumes.clone())
+            .chain(of_night.flatten().cloned())
             .collect(),
         point: restore.point.as_ref().map(|point| point.name.clone()),
         ..Hold::default()
@@ -265,7 +268,7 @@ fn enter_stage(
         RestoreStage::Saving => {
             let order = order_of_present(transaction.state(), restore);
             if transaction.put_record(&key, &order).is_err() {
-                restore.end_saving(false);
+                restore.end_saving(false, None);
             }
         }
         RestoreStage::Deploying => {
@@ -289,6 +292,7 @@ fn order_of_present(state: &State, restore: &DataRestore) -> PointOrder {
         label: restore.point.clone().unwrap_or_default(),
         volumes: epochs.collect(),
         precedes_restore: true,
+        takes_night: restore.night.is_some(),
         ..PointOrder::default()
     }
 }
@@ -335,6 +339,17 @@ fn end(transaction: &mut Transaction<'_, '_>, restore: &mut DataRestore) -> Resu
             .filter_map(|(stack, _)| state.remove_record::<LocalPoint>(stack))
             .collect();
         transaction.apply(removals);
+    }
+    if restore.night.is_some()
+        && restore.stage == RestoreStage::Done
+        && let Some(record) = transaction
+            .state()
+            .record("")
+            .filter(NightlyBackup::is_active)
+    {
+        // The newest backup has the state that was just given up, and a new card would get that.
+        let id = transaction.state().version() + 1;
+        transaction.put_record("", &record.ask(id))?;
     }
     if let Some(mut hold) = hold {
         hold.has_ended = true;

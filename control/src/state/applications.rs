@@ -121,9 +121,20 @@ impl Application {
     }
 }
 
-/// Returns true if the service's tasks mount this volume or path, or a part of it.
+/// Returns true if the service's tasks mount this volume or path, or a part of it, or if it is their own files.
 pub fn uses_saved(spec: &ServiceSpec, saved: &SavedVolume) -> bool {
-    is_kept_volume_of(&spec.name, &saved.name) || mounts_of_saved(spec, saved).next().is_some()
+    is_kept_volume_of(&spec.name, &saved.name)
+        || OwnFiles::of(&saved.name).is_some_and(|own| own.service == spec.name)
+        || mounts_of_saved(spec, saved).next().is_some()
+}
+
+/// Returns the paths that the service's label excludes from backups, each as `SERVICE/PATH`.
+pub fn excluded_own_files(spec: &ServiceSpec) -> impl Iterator<Item = String> {
+    let listed = spec.labels.get(NO_BACKUP_LABEL).map_or("", String::as_str);
+    let paths = listed.split(',').map(str::trim);
+    paths
+        .filter(|path| path.starts_with('/'))
+        .map(|path| format!("{}{path}", spec.name))
 }
 
 /// Returns the service's mounts of this volume or path, or of a part of it.

@@ -26,8 +26,8 @@ mod totals;
 mod version;
 
 pub use applications::{
-    Application, ReadOnlySource, leave_later_data, may_run_on, mounts_of_saved, read_only_sources,
-    uses_saved,
+    Application, ReadOnlySource, excluded_own_files, leave_later_data, may_run_on, mounts_of_saved,
+    read_only_sources, uses_saved,
 };
 pub(crate) use backup::RESTORE_INDEX_JUMP;
 pub use backup::{BACKUP_BYTES_MAX, Backup, LogPosition};

@@ -168,12 +168,10 @@ fn the_backup_and_its_readers_name_the_same_omissions() {
     shop.project.mounts = ", '/srv/films:/films', '/srv/music:/music'".into();
     shop.project.labels = ", skep.no-backup=/music".into();
     shop.start(1);
-    shop.in_till(
-        "truncate -s 300M /films/one /music/one; mkdir -p /tmp; echo 1 | tee /tmp/a /a.pid",
-    );
+    shop.in_till("truncate -s 300M /films/one /music/one; mkdir -p /tmp; echo 1 >/tmp/a");
     let quiet = shop.skep(CREATE);
     quiet.ok();
-    assert!(!quiet.err.contains("outside its volumes"), "{quiet}");
+    assert!(!quiet.err.contains("own-files"), "{quiet}");
     let stated = quiet.err.find("/srv/films of board1 has 31");
     assert!(
         stated.is_some() && stated < quiet.err.find("Added"),
@@ -181,11 +179,10 @@ fn the_backup_and_its_readers_name_the_same_omissions() {
     );
     assert!(quiet.err.contains("skep.no-backup=/films"), "{quiet}");
 
-    shop.in_till("mkdir /db; echo 22 >/db/sales");
     shop.skep("run -d --name mqtt -v /srv/mqtt:/m --stop-signal KILL busybox sleep 1d")
         .ok();
     shop.skep(
-        "service create --name queue --mount dst=/spool busybox sh -c 'echo 1 >/spool/a; sleep 1d'",
+        "service create --name queue --mount dst=/spool busybox sh -c 'echo 1 | tee /spool/a /queue; sleep 1d'",
     )
     .ok();
     for line in [
@@ -196,10 +193,8 @@ fn the_backup_and_its_readers_name_the_same_omissions() {
     ] {
         let output = shop.skep(&line);
         output.ok();
-        for own in ["/db/sales", "mounts at /music"] {
-            assert!(output.err.contains(own), "{own}: {output}");
-        }
-        for other in ["/srv/mqtt", "/spool"] {
+        assert!(output.err.contains("mounts at /music"), "{output}");
+        for other in ["/srv/mqtt", "/spool", "/queue"] {
             let is_named = output.err.contains(other);
             assert_eq!(is_named, !line.contains("restore"), "{other}: {output}");
         }

@@ -8,6 +8,7 @@ mod homes;
 mod identity;
 mod life;
 mod nights;
+mod own_files;
 mod points;
 mod restores;
 mod rollbacks;

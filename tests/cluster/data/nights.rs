@@ -229,6 +229,50 @@ fn a_full_disk_gives_up_its_oldest_backups() {
 }
 
 #[test]
+fn a_night_outlasts_an_outage_of_its_server_and_names_a_login_page() {
+    let shop = Shop::open(1, Place::NamedVolume, false);
+    let address = shop.laptop.node.address();
+    let serve = || {
+        let server =
+            Background::start(&mut shop.shell(
+                "mkdir -p ../dav; exec rclone serve webdav --bwlimit 4M --addr :8080 ../dav",
+            ));
+        within(PATIENCE, "the server listens", || {
+            (!shop.run("ss -Hltn 'sport = :8080'").out.is_empty()).then_some(())
+        });
+        server
+    };
+    let server = serve();
+    shop.in_till("head -c 30000000 /dev/urandom >/data/rows");
+    let script = format!("skep backup schedule {PHRASE} http://{address}:8080/; echo status $?");
+    let mut night = Background::start(&mut shop.shell(&script));
+    within(PATIENCE, "a pack is stored", || {
+        (!shop.run("find ../dav -size +3M").out.is_empty()).then_some(())
+    });
+    drop(server);
+    std::thread::sleep(Duration::from_secs(10));
+    let _server = serve();
+    within(PATIENCE * 2, "the night ends", || {
+        night.has_exited().then_some(())
+    });
+    assert!(
+        night.output().contains("#1.1 is written"),
+        "{}",
+        night.output()
+    );
+    shop.run("restic --no-cache --no-lock -p ../passphrase -r ../dav/skep-backups/1/restic check --read-data").ok();
+
+    let login = "mkdir ../login; echo '<html>Log in' >../login/page; \
+                 for number in 0 1; do mkdir -p ../login/skep-backups/$number; cp ../login/page ../login/skep-backups/$number/index; done; \
+                 exec busybox httpd -f -p 8081 -h ../login";
+    let _login = Background::start(&mut shop.shell(login));
+    shop.wait_for_text(
+        &format!("backup ls {PHRASE} http://{address}:8081/"),
+        "such as a login",
+    );
+}
+
+#[test]
 fn a_disk_that_hangs_fails_the_night() {
     let shop = Shop::open(1, Place::NamedVolume, false);
     plug_disk(&shop, 0, "/srv/usb");

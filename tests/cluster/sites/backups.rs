@@ -18,6 +18,14 @@ fn in_task(board: &Node, script: &str) -> String {
     board.skep(&["exec", task.ok(), "sh", "-c", script]).out
 }
 
+/// The first task that runs must have these sales.
+fn await_sales(board: &Node, sales: &str) {
+    within(TIMEOUT, "the task runs", || {
+        (!board.skep(&["ps", "-q"]).out.is_empty()).then_some(())
+    });
+    assert_eq!(in_task(board, "cat /data/sales").trim(), sales);
+}
+
 #[test]
 fn a_site_backs_up_by_its_order_reports_a_failure_and_restores_a_new_card() {
     let channel = Channel::start_shared();
@@ -55,16 +63,34 @@ fn a_site_backs_up_by_its_order_reports_a_failure_and_restores_a_new_card() {
         .sh(&format!("{verify}/paris"))
         .fails_with("wrong passphrase");
 
+    // A new card that cannot reach the backups must not start without them.
+    drop(board);
+    channel
+        .sites(
+            "set",
+            &format!("--all --backup {}", url.replace("OWNER_PASSWORD", "wrong")),
+        )
+        .ok();
+    let board = channel.boot("berlin");
+    await_schedule(&board, "has not got the site's data");
+    channel.wait_for("berlin", &["replaced"]);
+    assert_eq!(board.skep(&["service", "ls", "-q"]).ok(), "");
+    channel.sites("set", &format!("--all --backup {url}")).ok();
+    await_sales(&board, "sold");
+    await_schedule(&board, "has got the data of the site's last backup");
+    channel.sites("set", "berlin --accept-new-card").ok();
+    channel.wait_for("berlin", &["running"]);
+    in_task(&board, "echo again >/data/sales");
+    board.skep(&["backup", "schedule", "--now"]).ok();
+
     drop(board);
     let board = channel.boot("berlin");
+    await_sales(&board, "again");
     channel.wait_for("berlin", &["replaced"]);
-    await_schedule(&board, "backup 2.1 ");
-    let shown = channel.run_at("berlin", "backup restore --force nightly");
-    assert!(shown.contains("name one of these"), "{shown}");
     let shown = channel.run_at("berlin", "backup restore --force nightly#1.1");
     assert!(shown.contains("Project shop is restored"), "{shown}");
     assert!(!shown.contains("OWNER_PASSWORD"), "{shown}");
-    assert_eq!(in_task(&board, "cat /data/sales").trim(), "sold");
+    await_sales(&board, "sold");
 
     channel.sites("set", "--all --backup ''").ok();
     await_schedule(&board, "no nightly backup");

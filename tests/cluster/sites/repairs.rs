@@ -1,5 +1,5 @@
-//! Each condition is caused at a site, and ends by what `ls` prints. The examples for backups and
-//! for a VPN are used as `docs/guides/repair-a-site.md` says.
+//! Each condition is caused at a site, and ends by what `ls` prints. The example for a VPN is used as
+//! `docs/guides/repair-a-site.md` says, and that for backups as the manual of 0.5.0 does.
 
 use super::assert_serves;
 use skep_tests::sites::{Channel, SERVER, manual_block};
@@ -55,18 +55,17 @@ fn programs(channel: &Channel, names: &[&str]) -> String {
     mounts.join(", ")
 }
 
-/// Releases the guide's project with its backup services. Returns the repository's server.
+/// Releases the example's project with its backup services. Returns the repository's server.
 fn release_with_backups(channel: &Channel) -> Background {
     let server = Background::start(
         &mut channel.shell("mkdir restic; exec rclone serve restic --addr :8080 restic"),
     );
     channel
         .sh(&format!(
-            "cp -r {} .",
-            root().join("docs/examples/backup").display()
+            "cp -r {} backup; mv backup/project.yaml compose.yaml",
+            root().join("tests/compat/released/site-backup").display()
         ))
         .ok();
-    channel.write("compose.yaml", &manual_block(GUIDE, "yaml"));
     let restic = format!(
         "{{image: busybox, volumes: [{}]}}",
         programs(channel, &["restic"])
@@ -102,8 +101,8 @@ fn boot(channel: &Channel, lan: &Arc<skep_tests::Lan>, role: &str) -> Node {
     board
 }
 
-/// Writes a sale, and backs it up. Returns the index of the board that has it.
-fn sell_and_back_up(channel: &Channel, boards: &[Node]) -> usize {
+/// Writes a sale. Returns the index of the board that has it.
+fn sell(channel: &Channel, boards: &[Node]) -> usize {
     channel.wait_for("berlin", &["running"]);
     let task = |board: &Node| {
         board
@@ -120,20 +119,23 @@ fn sell_and_back_up(channel: &Channel, boards: &[Node]) -> usize {
     boards[holder]
         .skep(&["exec", &till, "sh", "-c", "echo one sale >/data/index.html"])
         .ok();
-    let shown = channel.run_at("berlin", "service update --force shop_nightly");
-    assert!(shown.contains("has succeeded"), "{shown}");
-    within(TIMEOUT, "the backup is stored", || {
-        (!channel.sh("ls restic/berlin/snapshots").out.is_empty()).then_some(())
-    });
     holder
 }
 
 #[test]
-fn a_new_card_gets_the_data_of_the_dead_one() {
+fn an_owners_copy_of_the_restic_example_still_restores_a_new_card() {
     let channel = Channel::start_shared();
     let _repository = release_with_backups(&channel);
     let lan = channel.new_lan();
-    sell_and_back_up(&channel, &[boot(&channel, &lan, "founder")]);
+    let board = boot(&channel, &lan, "founder");
+    sell(&channel, std::slice::from_ref(&board));
+    let shown = channel.run_at("berlin", "service update --force shop_nightly");
+    let log = board.skep(&["service", "logs", "shop_nightly"]);
+    assert!(shown.contains("has succeeded"), "{shown}{log}");
+    within(TIMEOUT, "the backup is stored", || {
+        (!channel.sh("ls restic/berlin/snapshots").out.is_empty()).then_some(())
+    });
+    drop(board);
     let board = boot(&channel, &lan, "founder");
     assert_serves(&board, "one sale");
     channel.wait_for("berlin", &["replaced runs shop.1.skep"]);
@@ -151,73 +153,58 @@ fn a_new_card_gets_the_data_of_the_dead_one() {
     channel.sites("pin", "berlin").ok();
     channel.wait_for("berlin", &["running"]);
     channel.sites("pin", "berlin --remove").ok();
-
-    // The restore service must refuse these mounts, because it could not fill them from a backup.
-    for (mount, advice) in [
-        (
-            "sales:/backup/files/volumes/sales",
-            "Mount it at /backup/files/volumes/shop_sales",
-        ),
-        (
-            "./notes:/backup/files/volumes/shop_skep-project.notes/notes",
-            "No named volume",
-        ),
-    ] {
-        let more = format!("services: {{restore: {{volumes: ['{mount}']}}}}");
-        channel.write("more.yaml", &more);
-        channel
-            .release_project("-f compose.yaml -f compose.override.yaml -f more.yaml")
-            .ok();
-        within(TIMEOUT, advice, || {
-            channel
-                .sites("ls", "berlin")
-                .out
-                .contains(advice)
-                .then_some(())
-        });
-    }
 }
 
 #[test]
 fn a_site_of_two_boards_gets_over_the_card_that_had_its_volume() {
     let channel = Channel::start_shared();
     let lan = channel.new_lan();
-    let _repository = release_with_backups(&channel);
-    let on_worker = "deploy: {placement: {constraints: [node.role==worker]}}";
-    channel.write(
-        "worker.yaml",
-        &format!("services: {{till: {{{on_worker}}}, restore: {{{on_worker}}}}}"),
-    );
-    channel
-        .release_project("-f compose.yaml -f compose.override.yaml -f worker.yaml")
-        .ok();
+    let project = "name: shop
+services:
+  till:
+    image: busybox
+    command: [httpd, -f, -p, '8000', -h, /data]
+    init: true
+    restart: always
+    ports: ['8000:8000']
+    volumes: ['sales:/data']
+    deploy: {placement: {constraints: [node.role==worker]}}
+volumes: {sales: {}}";
+    channel.write("compose.yaml", project);
+    channel.sites("add", "berlin").ok();
+    let url = format!("https://owner:OWNER_PASSWORD@{SERVER}/shops/backups");
+    channel.sites("set", &format!("--all --backup {url}")).ok();
+    channel.release_project("").ok();
     let mut boards = vec![
         boot(&channel, &lan, "founder"),
         boot(&channel, &lan, "member"),
     ];
-    assert_eq!(sell_and_back_up(&channel, &boards), 1);
-    // Autopilot promotes a board that has been up for a minute.
-    std::thread::sleep(std::time::Duration::from_secs(75));
+    assert_eq!(sell(&channel, &boards), 1);
+    let shown = channel.run_at("berlin", "backup schedule --now");
+    assert!(shown.contains("has succeeded"), "{shown}");
     boards[1].power_off();
     remedies(&channel, "check its power");
     boards[1] = boot(&channel, &lan, "member");
 
-    let removal = remedies(&channel, "node rm");
+    let mut steps = remedies(&channel, "node rm");
     let page = std::fs::read_to_string(root().join("docs").join(GUIDE)).unwrap();
-    let steps = page
-        .split("```sh\n")
-        .find(|block| block.contains("shop_till=0"))
-        .unwrap();
-    let steps = steps.split("```").next().unwrap();
-    run_all(
-        &channel,
-        &[steps.replace("# The commands that ls shows go here.", &removal.join("\n"))],
-    );
+    let restore = page.lines().find(|line| line.ends_with("nightly shop"));
+    steps.push(restore.unwrap().to_owned());
+    run_all(&channel, &steps);
     assert_serves(&boards[0], "one sale");
     await_end_of(&channel, "NodeDown");
-
     channel.wait_for("berlin", &["running"]);
-    assert_serves(&boards[0], "one sale");
+
+    // The data must wait for the worker, although the founder comes first.
+    boards.clear();
+    let founder = boot(&channel, &lan, "founder");
+    remedies(&channel, "has joined yet");
+    let _member = boot(&channel, &lan, "member");
+    within(TIMEOUT, "the till runs", || {
+        let listed = founder.skep(&["service", "ls"]);
+        listed.out.contains("1/1").then_some(())
+    });
+    assert_serves(&founder, "one sale");
 }
 
 #[test]

@@ -210,3 +210,68 @@ volumes: {data: {}}";
     assert_eq!(container().ok(), before.ok());
     assert_eq!(shop.in_service("app", "ls /data"), "large");
 }
+
+/// The card has no room for a second copy of the database, and the photos must not be fetched again.
+#[test]
+fn without_room_a_night_is_the_point() {
+    let shop = Publisher::start_with(1, "busybox", |board| board.use_disk(200));
+    let project = "x-skep-update: apply
+services: {app: {image: 'IMAGE', pull_policy: every_5s, stop_signal: KILL, volumes: ['data:/data', 'photos:/photos']}}
+volumes: {data: {}, photos: {}}";
+    shop.write("compose.yaml", project);
+    shop.write("../passphrase", "correct horse");
+    shop.publish("1", "exec sleep 1d");
+    shop.skep("compose up -d --wait").ok();
+    let agent = shop.boards[0].agent_pid().to_string();
+    let disk = shop.laptop.path("usb").display().to_string();
+    let plug = format!("mkdir -p {disk} /srv/usb; mount --bind {disk} /srv/usb");
+    shop.boards[0]
+        .run(&["nsenter", "-t", &agent, "-m", "sh", "-ec", &plug])
+        .ok();
+    shop.skep(&format!(
+        "backup schedule --keep last=1 {PHRASE} /srv/usb/skep"
+    ))
+    .ok();
+    shop.in_service(
+        "app",
+        "head -c 110000000 /dev/urandom > /data/large; echo cat > /photos/one; sync",
+    );
+    let state = || {
+        shop.in_service(
+            "app",
+            "ls /data; md5sum /data/large; stat -c %i /photos/one",
+        )
+    };
+    let before = state();
+
+    shop.publish(
+        "2",
+        "echo spoilt 1<> /data/large; touch /data/migrated; sync; exit 1",
+    );
+    shop.wait_for_text("status", "taken back with its data");
+    shop.wait_for_version("1");
+    assert_eq!(state(), before);
+
+    // The owner can take back an update that has passed, and a night keeps what that displaces.
+    shop.publish("3", "echo new 1<> /data/large; exec sleep 1d");
+    shop.wait_for_version("3");
+    shop.skep("backup schedule --now").ok();
+    let returned = text(&shop.skep("compose rollback --with-data --force"));
+    let (_, displaced) = returned
+        .split_once("before the restore is backup ")
+        .expect(&returned);
+    shop.wait_for_version("1");
+    assert_eq!(state(), before);
+    let displaced = displaced.lines().next().unwrap().trim_end_matches('.');
+    shop.skep(&format!(
+        "backup extract {PHRASE} -o ../displaced {displaced} shop_data/large"
+    ))
+    .ok();
+    assert_eq!(
+        shop.run("head -n1 ../displaced/volumes/shop_data/large")
+            .ok(),
+        "new"
+    );
+    let shown = shop.skep("backup schedule --now");
+    assert!(!text(&shown).contains("does not continue"), "{shown}");
+}

@@ -18,6 +18,7 @@ const TREE: &str = r#"
     echo 1 > $'\xfe'; touch .wh.file .wh..wh..opq; mknod whiteout c 0 0; mkfifo fifo
     echo 2 > file; chown 3000000:70 file; chmod 6755 file; ln file dir/link
     ln -s /$long symlink; chown -h 5:6 symlink
+    head -c 1M /dev/zero > zeros
     truncate -s 3M hole dir/$long/holes
     for at in {1..30}; do echo x | dd of=dir/$long/holes bs=64K seek=$at conv=notrunc; done
     echo x | dd of=tail bs=1M seek=2
@@ -130,6 +131,7 @@ fn every_kind_of_file_survives_skep_and_gnu_tar() {
             &format!("{before}; skep volume export data -o a.tar; skep volume import copy a.tar"),
             Some(""),
         );
+        check(&format!("{untar} --xattrs --xattrs-include='*'"), Some(""));
     }
 }
 
@@ -298,15 +300,22 @@ fn a_failed_export_leaves_nothing_that_looks_complete() {
         "mkdir out; echo good > out/a.tar; head -c 22M /dev/urandom > $V/data/_data/big",
     )
     .ok();
-    sh(&node, "skep volume export data -o out/a.tar").fails_with("no space for a temporary copy");
+    sh(&node, "skep volume export data >/dev/null").fails_with("takes no temporary copy");
     sh(&node, "skep volume export none -o out/a.tar").fails_with("no such volume");
     assert_eq!(
         sh(&node, "echo $(ls -A out) $(cat out/*) $(ls -A $V)").ok(),
         "a.tar good data"
     );
+    // An export to a file needs no room on the node.
     sh(
         &node,
-        "skep pause app; skep volume export data -o out/a.tar; tar -tf out/a.tar ./big",
+        "skep volume export data -o out/a.tar; tar -tf out/a.tar ./big",
+    )
+    .ok();
+    assert_eq!(sh(&node, "ls -A out").ok(), "a.tar");
+    sh(
+        &node,
+        "skep pause app; skep volume export data | tar -t ./big",
     )
     .ok();
 }

@@ -20,7 +20,7 @@ mod prune;
 mod pull;
 mod render;
 
-use skep_types::nightly::NIGHT_COMMAND;
+use skep_types::nightly::{FETCH_COMMAND, NIGHT_COMMAND};
 use skep_types::updates::UPDATE_COMMAND;
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -69,6 +69,7 @@ fn program_name(path: &str) -> String {
 fn run(program: &str, argv: &[String]) -> CliResult {
     let job: Option<fn() -> CliResult> = match argv {
         [command] if command == NIGHT_COMMAND => Some(skep_data::nightly::night::run),
+        [command] if command == FETCH_COMMAND => Some(skep_data::nightly::fetch::run),
         [command] if command == UPDATE_COMMAND => Some(skep_data::update::run),
         _ => None,
     };

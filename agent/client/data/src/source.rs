@@ -159,6 +159,14 @@ impl Source {
         is_quiet: bool,
     ) -> CliResult<(Self, Opened)> {
         let (stored, passphrase) = destination.choose(passphrase, lists_all)?;
+        Self::of_stored(stored, passphrase, is_quiet)
+    }
+
+    pub(crate) fn of_stored(
+        stored: Stored,
+        passphrase: Passphrase,
+        is_quiet: bool,
+    ) -> CliResult<(Self, Opened)> {
         let source = Self {
             path: stored.title.clone(),
             passphrase,

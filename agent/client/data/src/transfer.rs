@@ -112,24 +112,31 @@ pub fn export(client: &Client, options: &ExportOptions<'_>) -> CliResult<Exporte
         node: &node_id,
         point: options.point.unwrap_or_default(),
         max_pause_ms: options.max_pause_ms,
+        takes_recording: draft.is_some(),
     };
     let mut response = client.export_volume(name, request)?;
     let mut meter = Meter::new(options.is_quiet);
     let received = match &draft {
         #[cfg(not(target_os = "linux"))]
-        Some(draft) => Export::new(&mut response, &mut meter).copy_to(&mut &*draft.file),
+        Some(draft) => {
+            Export::new(&mut response, &mut meter).write_tar(&mut &*draft.file, output.as_ref())
+        }
         #[cfg(target_os = "linux")]
         Some(draft) => {
             let mut writeback = skep_tree::Writeback::default();
             let file = std::sync::Arc::new(draft.file.try_clone()?);
-            Export::new(&mut response, &mut meter).copy_to(&mut writeback.writer(&file))
+            Export::new(&mut response, &mut meter)
+                .write_tar(&mut writeback.writer(&file), output.as_ref())
         }
         None => {
             let mut stdout = sys::unbuffered(io::stdout())?;
             Export::new(&mut response, &mut meter).copy_to(&mut stdout)
         }
     };
-    let bytes = meter.bytes();
+    let bytes = match &draft {
+        Some(draft) => draft.file.metadata()?.len(),
+        None => meter.bytes(),
+    };
     meter.finish();
     let pause_ms = received
         .map_err(|error| format!("failed to export volume {name} from {hostname}: {error}"))?;

@@ -180,13 +180,21 @@ async fn write<B: System>(call: Call<B>) -> Result<Reply> {
     let written = unblock(move || {
         let written = place
             .checked()
-            .and_then(|directory| directory.write(&name, &mut content).map_err(failed));
+            .map(|directory| directory.write(&name, &mut content));
         // A client that is still sending would see a closed connection in place of the reason.
         let _ = io::copy(&mut content, &mut io::sink());
         written
     });
-    written.await?;
-    Ok(response::no_content())
+    match written.await? {
+        Ok(()) => Ok(response::no_content()),
+        // A night gives up older backups for this, so no other failure may look like it.
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+            let mut reply = response::from_error(&failed(error));
+            *reply.status_mut() = hyper::StatusCode::INSUFFICIENT_STORAGE;
+            Ok(reply)
+        }
+        Err(error) => Err(failed(error)),
+    }
 }
 
 async fn remove<B: System>(call: Call<B>) -> Result<Reply> {

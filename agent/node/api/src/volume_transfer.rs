@@ -6,7 +6,7 @@ use crate::http::response::{self, MULTIPLEXED_STREAM, Reply};
 use crate::http::router::Router;
 use crate::http::stdcopy::frame_with_type;
 use crate::proxy;
-use skep_backend::{ExportItem, Peers, Replicas, System, Volumes};
+use skep_backend::{ExportItem, ExportRequest, Peers, Replicas, System, Volumes};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::Contact;
 use skep_model::NodeId;
@@ -68,20 +68,24 @@ async fn export<B: Peers + Replicas + System + Volumes>(call: Call<B>) -> Result
             "the maximum pause must be between 1ms and 1h",
         ));
     }
+    let takes_recording = call.query.flag("recording");
     if let (holder, Some(contact)) = find(&call).await? {
         return relay_export(
             &call,
             &holder,
             &contact,
-            &format!("export?maxPauseMs={pause_ms}"),
+            &format!("export?maxPauseMs={pause_ms}&recording={takes_recording}"),
         )
         .await;
     }
     let items = match node.volume(name).await {
         Err(_) if node.has_replica(name) => node.replica_export(name, None)?,
         _ => {
-            node.volume_export(name, Duration::from_millis(pause_ms.unsigned_abs()))
-                .await?
+            let request = ExportRequest {
+                max_pause: Duration::from_millis(pause_ms.unsigned_abs()),
+                takes_recording,
+            };
+            node.volume_export(name, request).await?
         }
     };
     Ok(response::streaming(
@@ -173,6 +177,7 @@ pub(crate) fn frame(item: Result<ExportItem>) -> Vec<u8> {
             body.current = current;
             body.total = total;
         }
+        Ok(ExportItem::Recording) => body.is_recording = true,
         Ok(ExportItem::Done { paused }) => {
             body.done = true;
             body.pause_ms = paused.as_millis().try_into().unwrap_or(u64::MAX);

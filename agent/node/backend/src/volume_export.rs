@@ -13,8 +13,18 @@ pub enum ExportItem {
         current: u64,
         total: u64,
     },
+    /// The data is a recording, from which the client makes the tar.
+    Recording,
     /// The next part of the tar.
     Data(Vec<u8>),
     /// `paused` is the longest pause of the volume's containers.
     Done { paused: Duration },
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct ExportRequest {
+    /// The longest pause of the volume's containers.
+    pub max_pause: Duration,
+    /// The client can make the tar from a recording.
+    pub takes_recording: bool,
 }

@@ -64,7 +64,12 @@ pub(super) fn start(
     spawn(readahead::limit_when_thrashing()).detach();
     spawn(host::follow_devices(executor.clone())).detach();
     storage_monitor::spawn(engine, executor);
-    data_restore::start(engine.clone(), executor.restore_staging(), node.clone());
+    data_restore::start(
+        flags,
+        engine.clone(),
+        executor.restore_staging(),
+        node.clone(),
+    );
     health::start(&workflows.health, node);
     spawn(health::watch_data_disks(engine.clone(), executor.clone())).detach();
     subsystems.replication.start();

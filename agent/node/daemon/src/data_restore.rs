@@ -2,11 +2,14 @@
 //! restore comes back for.
 
 use crate::engine_handle::EngineHandle;
+use crate::{client_process, nightly};
 use skep_backend::Backend;
 use skep_base::threads::{spawn, unblock};
 use skep_control::engine::View;
 use skep_executor::{RestoreStaging, StagedSession};
 use skep_model::data_restore::DataRestore;
+use skep_provision::flags::Flags;
+use smol::future::FutureExt as _;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -18,14 +21,21 @@ const STAGED_HOURS_MAX: u32 = 24;
 const HELD_HOURS_MAX: u32 = 7 * 24;
 
 /// Starts the tasks, which run for the lifetime of the agent.
-pub(super) fn start(engine: EngineHandle, staging: RestoreStaging, node: impl Backend) {
+pub(super) fn start(
+    flags: &Flags,
+    engine: EngineHandle,
+    staging: RestoreStaging,
+    node: impl Backend,
+) {
     // These are listed before any request can add one.
     let earlier = staging.sessions();
     spawn(expire(staging, earlier)).detach();
-    spawn(drive(engine, node)).detach();
+    spawn(drive(engine, client_process::socket(flags), node)).detach();
 }
 
-async fn drive(engine: EngineHandle, node: impl Backend) {
+async fn drive(engine: EngineHandle, socket: Result<String, String>, node: impl Backend) {
+    let fetch_night =
+        |source, is_check| nightly::fetch(engine.clone(), socket.clone(), source, is_check).boxed();
     let version = |view: View<'_>| {
         let state = view.state();
         view.is_leader()
@@ -42,7 +52,7 @@ async fn drive(engine: EngineHandle, node: impl Backend) {
             };
             if engine.view(is_open).await {
                 let _job = skep_base::boot_loop::begin("the restore of the fleet's data").await;
-                Box::pin(skep_api::drive_restore(&node)).await;
+                Box::pin(skep_api::drive_restore(&node, &fetch_night)).await;
             }
             // The same restore is still due if this node leads again after a short break.
             if engine.view(is_open).await {

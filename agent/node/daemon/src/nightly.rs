@@ -10,10 +10,11 @@ use skep_base::reactor::Timer;
 use skep_base::threads::spawn;
 use skep_control::engine::{Request, View};
 use skep_control::nightly::{self, Pace};
+use skep_model::data_restore::{DataRestore, NightSource, StepAnswer};
 use skep_model::nightly::{Night, NightlyBackup, NightlyRequest, Schedule};
 use skep_model::site::Site;
 use skep_provision::flags::Flags;
-use skep_types::nightly::{NIGHT_COMMAND, NightJob};
+use skep_types::nightly::{FETCH_COMMAND, FetchJob, NIGHT_COMMAND, NightJob};
 use smol::future::FutureExt as _;
 use std::time::Duration;
 
@@ -44,7 +45,9 @@ async fn run(engine: EngineHandle, socket: Result<String, String>) {
             let seen = look.version;
             let changed = || engine.wait_for(move |view| (version(view) != seen).then_some(()));
             // The version to which this node may yet fall back could not read the backup.
-            if !crate::upgrade::is_on_trial() && pace.is_due(&look.record, monotonic(), look.time) {
+            if !crate::upgrade::is_on_trial()
+                && pace.is_due(&look.record, monotonic(), look.time, look.awaits_data)
+            {
                 let begun = async { Some(boot_loop::begin("the nightly backup").await) };
                 let called_off = async {
                     changed().await;
@@ -72,6 +75,9 @@ struct Look {
     time: Option<i64>,
     fleet: String,
     site: Option<Site>,
+    awaits_data: bool,
+    is_urgent: bool,
+    points: Vec<String>,
 }
 
 impl Look {
@@ -86,6 +92,9 @@ impl Look {
                 .map(ToString::to_string)
                 .unwrap_or_default(),
             site: view.state().record(""),
+            awaits_data: nightly::awaits_data(view.state()),
+            is_urgent: nightly::is_urgent(view.state()),
+            points: nightly::points(view.state()),
         })
     }
 
@@ -94,6 +103,9 @@ impl Look {
             socket: socket?,
             fleet: self.fleet.clone(),
             schedule: self.record.next().cloned().unwrap_or_default(),
+            fills_card: self.awaits_data,
+            is_urgent: self.is_urgent,
+            points: self.points.clone(),
             ..NightJob::default()
         };
         if self.record.schedule.as_ref().map(Schedule::location) == Some(job.schedule.location()) {
@@ -108,6 +120,34 @@ impl Look {
             job.proxy.clone_from(&site.route.proxy);
         }
         Ok(job)
+    }
+}
+
+/// Reads the night to which the fleet's restore returns. Unless `is_check`, the nodes get its data.
+pub(crate) async fn fetch(
+    engine: EngineHandle,
+    socket: Result<String, String>,
+    source: NightSource,
+    is_check: bool,
+) -> StepAnswer {
+    let look = engine.view(Look::take).await;
+    let look = look.ok_or_else(|| "the nightly backup is off: schedule it again".to_owned());
+    let job = look
+        .and_then(|look| look.job(socket))
+        .map(|night| FetchJob {
+            night,
+            source,
+            is_check,
+        });
+    let restore_version = |view: View<'_>| view.state().record_version::<DataRestore>("");
+    let seen = engine.view(restore_version).await;
+    let called_off = engine
+        .wait_for(move |view| (!view.is_leader() || restore_version(view) != seen).then_some(()));
+    match client_process::run(FETCH_COMMAND, job, called_off).await {
+        Some(ended) => {
+            Result::flatten(ended.result).map_or_else(StepAnswer::Refused, StepAnswer::Fetched)
+        }
+        None => StepAnswer::Working,
     }
 }
 

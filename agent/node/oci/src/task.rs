@@ -18,7 +18,7 @@ pub const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
 /// The label that holds its name.
 pub const SERVICE_NAME_LABEL: &str = "com.docker.swarm.service.name";
 
-const TASK_NAME_LABEL: &str = "com.docker.swarm.task.name";
+pub const TASK_NAME_LABEL: &str = "com.docker.swarm.task.name";
 const NODE_ID_LABEL: &str = "com.docker.swarm.node.id";
 
 /// Compose's label that is `True` for a container of `compose run`.

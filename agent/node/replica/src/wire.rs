@@ -71,6 +71,8 @@ pub(crate) enum Change {
         offset: u64,
         position: u32,
     },
+    /// Only in the recording of an export: the file has holes.
+    Sparse(Id),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -41,7 +41,7 @@ impl fmt::Debug for Key {
     }
 }
 
-pub(crate) fn random<const N: usize>() -> io::Result<[u8; N]> {
+pub fn random<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     let filled = ring::rand::SecureRandom::fill(&SystemRandom::new(), &mut bytes);
     filled.map_err(|_| io::Error::other("the system gives no random numbers"))?;

@@ -21,11 +21,11 @@ mod reading;
 mod repository;
 mod upkeep;
 
-pub use key::Key;
+pub use key::{Key, random};
 pub use node::Node;
 pub use packer::PACK_BYTES;
 pub use repository::{CONFIG_PATH, Repository, Snapshot, key_path, snapshot_path};
-pub use upkeep::PackUse;
+pub use upkeep::{Kept, PackUse};
 
 use ring::digest::{Digest, SHA256, digest};
 use serde::{Deserialize, Serialize};

@@ -32,7 +32,7 @@ pub struct Node {
     /// The number of a regular file's names. If it has several, they have the same `inode`, which no other file has.
     pub links: u64,
     pub inode: u64,
-    /// While the file has this stamp on its board, it is unchanged. 0 says nothing.
+    /// While the file has this stamp on its board, it is unchanged. 0 means unknown.
     pub stamp: u64,
 }
 

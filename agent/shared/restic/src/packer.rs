@@ -1,10 +1,11 @@
-//! Compresses and encrypts blobs on one thread, and writes their packs on another.
+//! Compresses and encrypts blobs on one thread, and writes their packs on others.
 
 use crate::blobs::{Handle, IndexedPack, Kind, PackedBlob, pack_path};
+use crate::key::OVERHEAD_BYTES;
 use crate::{Files, Id, Key};
 use std::io;
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
 /// The most bytes of a pack, unless one blob is larger. A server must allow uploads of that size.
@@ -15,6 +16,10 @@ pub(crate) const COMPRESSION_LEVEL: i32 = 3;
 const HEADER_ENTRY_BYTES: usize = 41;
 /// The blobs that may wait for the first thread.
 const QUEUED_BLOBS_MAX: usize = 8;
+/// The packs that are written at once. One waits for the disk or the server while the next is hashed.
+const WRITERS: usize = 3;
+/// A blob is compressed only if a sample of this many bytes from its start, its middle or its end is.
+const SAMPLE_BYTES: usize = 2 << 10;
 
 pub(crate) struct NewBlob {
     pub(crate) handle: Handle,
@@ -32,8 +37,8 @@ struct OpenPack {
 pub(crate) struct Packer {
     blobs: SyncSender<NewBlob>,
     written: Receiver<IndexedPack>,
-    /// The one that writes comes first, because its failure ends the other.
-    threads: [JoinHandle<io::Result<()>>; 2],
+    /// The writers come first, because their failure makes the packing thread fail too.
+    threads: Vec<JoinHandle<io::Result<()>>>,
 }
 
 impl Packer {
@@ -41,10 +46,17 @@ impl Packer {
         let (blobs, new_blobs) = sync_channel(QUEUED_BLOBS_MAX);
         let (packs, closed_packs) = sync_channel(0);
         let (results, written) = channel();
-        let threads = [
-            thread::spawn(move || write(&*files, closed_packs, &results)),
-            thread::spawn(move || pack(&key, new_blobs, &packs)),
-        ];
+        let closed_packs = Arc::new(Mutex::new(Some(closed_packs)));
+        let mut threads = Vec::new();
+        for _ in 0..WRITERS {
+            let files = files.clone();
+            let closed_packs = closed_packs.clone();
+            let results = results.clone();
+            threads.push(thread::spawn(move || {
+                write(&*files, &closed_packs, &results)
+            }));
+        }
+        threads.push(thread::spawn(move || pack(&key, new_blobs, &packs)));
         Self {
             blobs,
             written,
@@ -65,16 +77,28 @@ impl Packer {
     /// Writes the rest. Returns the packs that have been written, also after a failure.
     pub(crate) fn finish(self) -> (Vec<IndexedPack>, io::Result<()>) {
         drop(self.blobs);
-        let results = self.threads.map(|thread| {
-            thread
+        let mut result = Ok(());
+        for thread in self.threads {
+            let own = thread
                 .join()
-                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        });
-        (
-            self.written.into_iter().collect(),
-            results.into_iter().collect(),
-        )
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            result = result.and(own);
+        }
+        (self.written.into_iter().collect(), result)
     }
+}
+
+/// Returns false for photos, films and archives, which are most of a home's data and only cost time.
+fn may_compress(compressor: &mut zstd::bulk::Compressor<'_>, bytes: &[u8]) -> io::Result<bool> {
+    if bytes.len() < 8 * SAMPLE_BYTES {
+        return Ok(true);
+    }
+    for start in [0, bytes.len() / 2, bytes.len() - SAMPLE_BYTES] {
+        if compressor.compress(&bytes[start..][..SAMPLE_BYTES])?.len() < SAMPLE_BYTES {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn pack(key: &Key, blobs: Receiver<NewBlob>, packs: &SyncSender<OpenPack>) -> io::Result<()> {
@@ -92,7 +116,7 @@ fn pack(key: &Key, blobs: Receiver<NewBlob>, packs: &SyncSender<OpenPack>) -> io
     let mut data = OpenPack::default();
     let mut trees = OpenPack::default();
     for mut blob in blobs {
-        if blob.uncompressed_length.is_none() {
+        if blob.uncompressed_length.is_none() && may_compress(&mut compressor, &blob.bytes)? {
             let compressed = compressor.compress(&blob.bytes)?;
             if compressed.len() < blob.bytes.len() {
                 blob.uncompressed_length = Some(blob.bytes.len() as u32);
@@ -112,14 +136,19 @@ fn pack(key: &Key, blobs: Receiver<NewBlob>, packs: &SyncSender<OpenPack>) -> io
     close(trees)
 }
 
+/// The first writer to fail takes the receiver away, which ends all threads.
 fn write(
     files: &dyn Files,
-    packs: Receiver<OpenPack>,
+    packs: &Mutex<Option<Receiver<OpenPack>>>,
     written: &Sender<IndexedPack>,
 ) -> io::Result<()> {
-    for OpenPack { bytes, blobs } in packs {
+    let packs = || packs.lock().unwrap_or_else(PoisonError::into_inner);
+    let next = || packs().as_ref()?.recv().ok();
+    while let Some(OpenPack { bytes, blobs }) = next() {
         let id = Id::of(&bytes);
-        files.put(&pack_path(id), &bytes)?;
+        files
+            .put(&pack_path(id), &bytes)
+            .inspect_err(|_| *packs() = None)?;
         // Nobody waits for the packs of a repository that was given up.
         let _ = written.send(IndexedPack { id, blobs });
     }
@@ -128,9 +157,9 @@ fn write(
 
 impl OpenPack {
     fn has_room(&self, blob: &NewBlob) -> bool {
-        // Three more entries are room for the blob's seal and the header's.
-        let header = (self.blobs.len() + 4) * HEADER_ENTRY_BYTES;
-        self.bytes.len() + blob.bytes.len() + header <= PACK_BYTES
+        let header =
+            (self.blobs.len() + 1) * HEADER_ENTRY_BYTES + OVERHEAD_BYTES + size_of::<u32>();
+        self.bytes.len() + blob.bytes.len() + OVERHEAD_BYTES + header <= PACK_BYTES
     }
 
     fn add(&mut self, key: &Key, blob: &NewBlob) -> io::Result<()> {

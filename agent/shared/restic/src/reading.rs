@@ -1,7 +1,7 @@
 //! Reads blobs and trees. Each is checked against its ID, so a server cannot pass one off as another.
 
 use crate::blobs::{Handle, PackedBlob, pack_path};
-use crate::{Id, Key, Node, Repository, damage};
+use crate::{CONFIG_PATH, Id, Key, Node, Repository, damage};
 use serde::Deserialize;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -46,6 +46,19 @@ impl Span<'_> {
 }
 
 impl Repository {
+    /// Reads a file. One that cannot be read while the destination works, as on a bad sector, counts as missing.
+    pub(crate) fn fetch(&self, path: &str) -> io::Result<Option<Vec<u8>>> {
+        self.files
+            .get(path)
+            .or_else(|error| match self.files.get(CONFIG_PATH) {
+                Ok(Some(_)) => self.files.get(path).or_else(|_| {
+                    // An outage may have begun again.
+                    self.files.get(CONFIG_PATH).map(|_| None)
+                }),
+                _ => Err(error),
+            })
+    }
+
     fn locate(&mut self, handle: Handle) -> io::Result<(Id, PackedBlob)> {
         if self.unwritten.contains_key(&handle) {
             self.flush()?;
@@ -66,7 +79,7 @@ impl Repository {
 
     fn read_cached(&mut self, handle: Handle) -> io::Result<Vec<u8>> {
         let (pack, blob) = self.locate(handle)?;
-        let packs = &mut self.cache.packs;
+        let mut packs = std::mem::take(&mut self.cache.packs);
         let cached = packs
             .iter()
             .rposition(|(id, _)| *id == pack)
@@ -74,7 +87,7 @@ impl Repository {
         let bytes = match cached {
             Some((_, bytes)) => bytes,
             None => {
-                let mut bytes = self.files.get(&pack_path(pack))?.unwrap_or_default();
+                let mut bytes = self.fetch(&pack_path(pack))?.unwrap_or_default();
                 bytes.shrink_to_fit();
                 while packs.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > CACHE_BYTES_MAX {
                     packs.pop_front();
@@ -87,9 +100,11 @@ impl Repository {
             offset: 0,
             bytes: &bytes,
         }
-        .open(&self.key, &blob);
+        .open(&self.key, &blob)?;
+        // Only a pack that has proved good is kept, because the next read may get what this one has not.
         packs.push_back((pack, bytes));
-        plain
+        self.cache.packs = packs;
+        Ok(plain)
     }
 
     /// Reads a piece of a file, and nothing else of its pack.
@@ -167,13 +182,13 @@ impl Repository {
         Ok(tree.nodes)
     }
 
-    /// Returns what these names lead to from the directory `top`.
+    /// Returns what these names lead to from the directory with the tree `top`.
     pub fn find<'a>(
         &mut self,
-        top: Node,
+        top: Id,
         names: impl IntoIterator<Item = &'a [u8]>,
     ) -> io::Result<Option<Node>> {
-        let mut found = Some(top);
+        let mut found = Some(Node::directory("", top));
         for name in names {
             let Some(tree) = found.and_then(|node| node.subtree) else {
                 return Ok(None);
@@ -198,7 +213,11 @@ impl Repository {
         while let Some((tree, directory)) = open.pop() {
             for node in self.read_tree(tree)? {
                 let subtree = node.subtree;
-                open.extend(subtree.zip(visit(self, &directory, node)?));
+                if let Some(entered) = visit(self, &directory, node)?
+                    && let Some(subtree) = subtree
+                {
+                    open.push((subtree, entered));
+                }
             }
         }
         Ok(())

@@ -9,6 +9,7 @@ use crate::{Files, Id, Key, Node};
 use ring::digest::{Context, SHA256};
 use serde::Serialize;
 use skep_tree::Time;
+use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
@@ -57,19 +58,14 @@ pub fn snapshot_path(id: Id) -> String {
 
 impl Repository {
     /// Returns true if the configuration and this key file, which restic needs, are intact.
-    pub fn opens_with(&self, key_file: Option<Id>) -> io::Result<bool> {
+    pub fn opens_with(&self, key_file: Option<Id>) -> bool {
         let Some(id) = key_file else {
-            return Ok(false);
+            return false;
         };
-        let has_key = self
-            .files
-            .get(&key_path(id))?
-            .is_some_and(|bytes| Id::of(&bytes) == id);
-        Ok(has_key
-            && self
-                .files
-                .get(CONFIG_PATH)?
-                .is_some_and(|sealed| self.key.open(&sealed).is_some()))
+        // Whatever keeps one of them from being read, to write both anew does no harm.
+        let read = |path: &str| self.files.get(path).ok().flatten();
+        read(&key_path(id)).is_some_and(|bytes| Id::of(&bytes) == id)
+            && read(CONFIG_PATH).is_some_and(|sealed| self.key.open(&sealed).is_some())
     }
 
     /// Writes the configuration and a key file for the passphrase, and returns the ID of that.
@@ -110,7 +106,7 @@ impl Repository {
 
     fn read_index_file(&mut self, id: Id) -> io::Result<IndexFile> {
         for path in index_paths(id) {
-            let sealed = self.files.get(&path)?.filter(|sealed| Id::of(sealed) == id);
+            let sealed = self.fetch(&path)?.filter(|sealed| Id::of(sealed) == id);
             let plain = sealed.and_then(|sealed| self.key.open(&sealed));
             if let Some([COMPRESSED, compressed @ ..]) = plain.as_deref() {
                 return Ok(serde_json::from_slice(&zstd::decode_all(compressed)?)?);
@@ -136,6 +132,20 @@ impl Repository {
         self.blobs.locations.len()
     }
 
+    /// Returns the bytes that it would take to store `plain` bytes of data like that which it has.
+    pub fn estimate_stored(&self, plain: u64) -> u64 {
+        let locations = || self.blobs.locations.values();
+        let all_stored: u128 = locations()
+            .map(|location| u128::from(location.length))
+            .sum();
+        let all_plain: u128 = locations()
+            .map(|location| u128::from(location.plain_length()))
+            .sum();
+        (u128::from(plain) * all_stored)
+            .checked_div(all_plain)
+            .unwrap_or(0) as u64
+    }
+
     /// Counts the packs that it has had since it was opened.
     pub fn pack_count(&self) -> usize {
         self.blobs.packs.len()
@@ -151,12 +161,12 @@ impl Repository {
     }
 
     /// Stores a piece of a file, unless the repository has it.
-    pub fn store(&mut self, bytes: &[u8]) -> io::Result<Id> {
-        let handle = Handle::data(Id::of(bytes));
+    pub fn store(&mut self, bytes: Cow<'_, [u8]>) -> io::Result<Id> {
+        let handle = Handle::data(Id::of(&bytes));
         if !self.touch(handle) {
             self.add(NewBlob {
                 handle,
-                bytes: bytes.to_vec(),
+                bytes: bytes.into_owned(),
                 uncompressed_length: None,
             })?;
         }

@@ -5,7 +5,7 @@ use crate::blobs::{Handle, index_paths, pack_path};
 use crate::packer::NewBlob;
 use crate::reading::Span;
 use crate::repository::INDEX_BLOBS;
-use crate::{Id, Repository, is_damage};
+use crate::{Id, Repository};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
@@ -19,6 +19,15 @@ pub struct PackUse {
     pub bytes: u64,
     /// The bytes of its marked blobs.
     pub used_bytes: u64,
+}
+
+/// The blobs that outlast their pack.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kept {
+    /// All that are not damaged.
+    Intact,
+    /// Damage to one of these is an error.
+    Marked,
 }
 
 impl Repository {
@@ -56,24 +65,21 @@ impl Repository {
             .for_each(|location| location.is_used |= location.is_touched);
     }
 
-    /// Marks a tree and all blobs below it, but enters no tree that is marked. Returns false if it has missed a blob.
+    /// Marks a tree and all blobs below it, but enters no tree that is marked. Returns false if the index lacks a
+    /// blob. It fails for a tree that it cannot read, because what is below that would look unused.
     pub fn mark(&mut self, tree: Id) -> io::Result<bool> {
         self.flush()?;
         let mut is_whole = true;
         let mut open = vec![tree];
         while let Some(tree) = open.pop() {
-            let location = self.blobs.locations.get_mut(&Handle::tree(tree));
-            if location.is_some_and(|location| std::mem::replace(&mut location.is_used, true)) {
+            let Some(location) = self.blobs.locations.get_mut(&Handle::tree(tree)) else {
+                is_whole = false;
+                continue;
+            };
+            if std::mem::replace(&mut location.is_used, true) {
                 continue;
             }
-            let nodes = match self.read_tree(tree) {
-                Err(error) if is_damage(&error) => {
-                    is_whole = false;
-                    continue;
-                }
-                nodes => nodes?,
-            };
-            for node in nodes {
+            for node in self.read_tree(tree)? {
                 open.extend(node.subtree);
                 for id in node.content {
                     match self.blobs.locations.get_mut(&Handle::data(id)) {
@@ -89,18 +95,12 @@ impl Repository {
     /// Reads a pack, and returns true if it is as it was written.
     pub fn is_intact(&self, pack: Id) -> io::Result<bool> {
         Ok(self
-            .files
-            .get(&pack_path(pack))?
+            .fetch(&pack_path(pack))?
             .is_some_and(|bytes| Id::of(&bytes) == pack))
     }
 
-    /// Takes packs out of the index, after it has stored their intact blobs anew: all, or only the marked ones.
-    /// Returns the files that have become obsolete. After an error, the repository must be opened again.
-    pub fn replace_packs(
-        &mut self,
-        numbers: &[u32],
-        keeps_unmarked: bool,
-    ) -> io::Result<Vec<String>> {
+    /// Takes packs out of the index, after it has stored the `kept` blobs anew. Returns the files that have become obsolete. After an error, the repository must be opened again.
+    pub fn replace_packs(&mut self, numbers: &[u32], kept: Kept) -> io::Result<Vec<String>> {
         self.flush()?;
         let was_whole = std::mem::replace(&mut self.is_index_whole, false);
         let mut index_files = BTreeSet::new();
@@ -110,27 +110,31 @@ impl Repository {
             pack.is_dropped = true;
             index_files.extend(pack.index_file);
             let pack = pack.id;
-            packs.push(pack_path(pack));
             blobs.retain(|blob| {
                 let location = self.blobs.locations.remove(&blob.handle());
-                keeps_unmarked || location.is_some_and(|location| location.is_used)
+                kept == Kept::Intact || location.is_some_and(|location| location.is_used)
             });
             if blobs.is_empty() {
+                packs.push(pack_path(pack));
                 continue;
             }
-            let bytes = self.files.get(&pack_path(pack))?.unwrap_or_default();
+            let bytes = self.fetch(&pack_path(pack))?;
+            // A file that could not be read stays, in case it can be some day.
+            packs.extend(bytes.is_some().then(|| pack_path(pack)));
             let span = Span {
                 pack,
                 offset: 0,
-                bytes: &bytes,
+                bytes: &bytes.unwrap_or_default(),
             };
             for blob in blobs {
-                if let Ok(bytes) = span.open(&self.key, &blob) {
-                    self.add(NewBlob {
+                match span.open(&self.key, &blob) {
+                    Ok(bytes) => self.add(NewBlob {
                         handle: blob.handle(),
                         bytes,
                         uncompressed_length: None,
-                    })?;
+                    })?,
+                    Err(_) if kept == Kept::Intact => {}
+                    Err(damage) => return Err(damage),
                 }
             }
         }

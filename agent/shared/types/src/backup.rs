@@ -18,7 +18,8 @@ pub const LATEST_PATH: &str = "/skep/v1/swarm/backup/latest";
 /// `GET` gives the data the mark of a backup, and returns an [`Inventory`].
 pub const INVENTORY_PATH: &str = "/skep/v1/swarm/backup/volumes";
 /// `GET` returns one instant of the volumes `name`, which repeats, on the node with the ID `node`.
-/// Each `bound` is the JSON of a path to record too. The response has the frames of a volume's export,
+/// Each `bound` is the JSON of a path to record too, and each `without` is `SERVICE/PATH` for a part of own files
+/// to leave out. The response has the frames of a volume's export,
 /// and `maxPauseMs` limits the pause.
 pub const RECORDING_PATH: &str = "/skep/v1/swarm/backup/recording";
 
@@ -175,8 +176,13 @@ pub struct ContainerFiles {
     pub name: String,
     pub stack: String,
     pub is_standalone: bool,
-    /// Where its writable layer has data, and how much.
+    pub is_lasting: bool,
+    /// The name under which a backup has the own files of a lasting container. `None` if it has none.
+    pub own_files: Option<String>,
+    pub image: String,
+    /// Where the writable layer of any other container has data.
     pub written: Vec<String>,
+    /// The size of either.
     pub size: Measured,
     /// The targets of its anonymous volumes that have files.
     pub anonymous: Vec<String>,
@@ -227,6 +233,11 @@ pub struct Replacement {
     /// The files are a local restore point, which stays for as long as the leader has its record.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_point: bool,
+    /// A backup has all present files that last changed before this time on the node's clock. The node deletes those
+    /// if it has no room for `needed_bytes`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub saved_until: Option<skep_model::WallTime>,
+    pub needed_bytes: u64,
 }
 
 /// Where the swarm has data outside its named volumes.

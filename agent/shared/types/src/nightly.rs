@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use skep_model::WallTime;
+use skep_model::data_restore::NightSource;
 use skep_model::nightly::{Night, Risk, Schedule, Settings};
 use std::collections::BTreeSet;
 
@@ -12,6 +13,7 @@ pub const DIRECTORY_PATH: &str = "/skep/v1/backups/directory";
 /// `GET`, `POST` and `DELETE` act on the file `name` among the backups in `dir`. A change needs a
 /// mounted disk, and any request with `disk` needs it at that mount point. `GET` has the status 204 if
 /// there is no such file, and with `probe` no content. `offset` and `length` ask for a part.
+/// `POST` has the status 507 if the disk is full.
 pub const FILE_PATH: &str = "/skep/v1/backups/file";
 /// `GET` returns the [`ImageOutline`] of the image `name`.
 pub const OUTLINE_PATH: &str = "/skep/v1/swarm/backup/outline";
@@ -19,6 +21,8 @@ pub const OUTLINE_PATH: &str = "/skep/v1/swarm/backup/outline";
 /// The client's hidden command that makes one night's backup. It reads a [`NightJob`] as one line,
 /// prints a [`Night`], and ends early if its standard input does.
 pub const NIGHT_COMMAND: &str = "__night";
+/// Its counterpart for a restore. It reads a [`FetchJob`], and prints the parts that the nodes have got, or its error.
+pub const FETCH_COMMAND: &str = "__fetch";
 /// A site's leader gives its owner's commands the site's own destination in this variable.
 pub const SITE_DESTINATION_VARIABLE: &str = "SKEP_SITE_BACKUP";
 /// This one has the passphrases of its backups from before each rekey, with spaces between them.
@@ -98,4 +102,20 @@ pub struct NightJob {
     pub accepted: String,
     /// Empty if the environment chooses one.
     pub proxy: String,
+    /// The fleet is a site's new card, and is to get the data of the site's last backup.
+    pub fills_card: bool,
+    /// Tasks wait for this night, so it leaves the upkeep of the repository to the next.
+    pub is_urgent: bool,
+    /// The backups that must stay, each as `DEST#NAME`.
+    pub points: Vec<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct FetchJob {
+    /// It has the destination.
+    pub night: NightJob,
+    pub source: NightSource,
+    /// The data is only read.
+    pub is_check: bool,
 }

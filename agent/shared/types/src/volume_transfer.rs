@@ -28,6 +28,9 @@ pub struct ExportStatus {
     pub total: u64,
     /// If not empty, the export has failed.
     pub error: String,
+    /// The data that follows is a recording, and not the tar. Only a request with `recording` may get one.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_recording: bool,
     /// The archive is complete.
     pub done: bool,
     /// With `done`: the longest pause of the volume's containers.

@@ -2,6 +2,7 @@
 
 mod data_mounts;
 mod host_path;
+mod own_files;
 mod project_mount;
 mod set_aside;
 mod storage;
@@ -9,6 +10,7 @@ mod volume;
 
 pub use data_mounts::*;
 pub use host_path::*;
+pub use own_files::*;
 pub use project_mount::*;
 pub use set_aside::*;
 pub use storage::*;

@@ -198,6 +198,12 @@ pub struct PointOrder {
     /// A restore waits for it, and can keep the present files without it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub precedes_restore: bool,
+    /// The data without replicas is saved by a nightly backup, because its nodes have no room for a copy.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub takes_night: bool,
+    /// The leader has asked for the night of the present stage.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_night_asked: bool,
     #[serde(flatten)]
     pub older_restore: OlderRestore,
 }
@@ -261,6 +267,9 @@ pub struct LocalPoint {
     /// Why the point was not made.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub missed: Option<String>,
+    /// The nightly backup that has the data in place of a copy, as `DEST#NAME`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub night: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -145,6 +145,16 @@ impl SavedVolume {
     }
 }
 
+/// What one recording has.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RecordedData {
+    /// Volumes, and the own files of containers.
+    pub names: Vec<String>,
+    pub paths: Vec<BoundPath>,
+    /// What it leaves out of own files, each as `SERVICE/PATH`.
+    pub without: Vec<String>,
+}
+
 /// A nightly backup cuts each file at the multiples of this many bytes.
 pub const PIECE_BYTES: usize = 256 << 10;
 /// The most stamps, and the most pieces, of a [`RecordingBasis`]. The pieces stand for up to 512 GiB.

@@ -4,13 +4,14 @@
 //! Invariants:
 //! - No file is replaced before every node holds its data durably and has found its place unused.
 //!   Until then a restore is undone, and from then on it only goes forward.
+//!   Only the return to a night, for which a node has no room, first deletes files. A second night has those.
 //! - No service starts while only some nodes have put their files in place.
 //! - Each step may be repeated, because a new leader cannot know whether it was taken.
 
 use super::access_key::AccessKey;
 use super::backup::SavedVolume;
 use crate::alerts::AlertSettings;
-use crate::replication::{PointLabel, PointSource, ReleaseStep};
+use crate::replication::{Places, PointLabel, PointSource, ReleaseStep};
 use crate::stack::{BundlePassphrase, LatestRelease, StackReport};
 use crate::*;
 use serde_json::Value;
@@ -62,6 +63,17 @@ pub struct RestorePart {
     pub points: BTreeMap<String, PointSource>,
 }
 
+/// Data that returns to a nightly backup, because that is its restore point.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NightSource {
+    /// As `DEST#NAME`.
+    pub point: String,
+    pub places: Places,
+    /// The backup that was made once the services had stopped. `None` if that has failed, or is yet to come.
+    pub displaced: Option<String>,
+}
+
 /// The most bytes in the JSON of a [`RestorePlan`]. It must fit into one entry of the log.
 pub const PLAN_BYTES_MAX: usize = 16 << 20;
 
@@ -104,8 +116,12 @@ pub enum RestoreStage {
     Staging,
     #[default]
     Stopping,
-    /// The replicated volumes get a point of their present state.
+    /// The replicated volumes get a point of their present state, and a night saves the data that returns to one.
     Saving,
+    /// The leader reads all that it needs of a night.
+    Checking,
+    /// The nodes get that, and delete their present files if they need the room.
+    Fetching,
     Exchanging,
     Reporting,
     Deploying,
@@ -134,6 +150,8 @@ pub struct DataRestore {
     /// The point that has the replaced files of the replicated volumes, or is to get them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub point: Option<PointLabel>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub night: Option<NightSource>,
     /// The replaced files stay under another name, also if the nodes' sessions do not require that.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_files: bool,
@@ -158,6 +176,8 @@ pub enum RestoreStep<'a> {
     Hold,
     /// Needs no answer: the planner ends this step with the order for the point.
     AwaitPoint,
+    CheckNight(&'a NightSource),
+    FetchNight(&'a NightSource),
     Exchange(&'a RestorePart),
     /// Waits until it knows the volumes, so that it places their tasks there.
     AwaitReports,
@@ -172,6 +192,8 @@ pub enum StepAnswer {
     Done,
     /// It is under way, and nothing is wrong.
     Working,
+    /// With the parts that the nodes have got of a night.
+    Fetched(Vec<RestorePart>),
     /// With a sentence about each older copy that the node has kept.
     Exchanged(Vec<String>),
     Deployed(Box<StackReport>),
@@ -202,6 +224,8 @@ impl DataRestore {
             RestoreStage::Staging => Some(RestoreStep::Stage),
             RestoreStage::Stopping => Some(RestoreStep::Hold),
             RestoreStage::Saving => Some(RestoreStep::AwaitPoint),
+            RestoreStage::Checking => self.night.as_ref().map(RestoreStep::CheckNight),
+            RestoreStage::Fetching => self.night.as_ref().map(RestoreStep::FetchNight),
             RestoreStage::Exchanging => self.parts.get(self.exchanged).map(RestoreStep::Exchange),
             RestoreStage::Reporting => Some(RestoreStep::AwaitReports),
             RestoreStage::Deploying => Some(match self.stacks.first() {
@@ -219,7 +243,11 @@ impl DataRestore {
     /// Returns false if a new restore may take its place. One that cannot exchange its files waits
     /// without a limit, so the owner needs that way out.
     pub fn excludes_others(&self) -> bool {
-        self.is_open() && (self.stage != RestoreStage::Exchanging || self.obstacle.is_empty())
+        let only_goes_forward = matches!(
+            self.stage,
+            RestoreStage::Fetching | RestoreStage::Exchanging
+        );
+        self.is_open() && (!only_goes_forward || self.obstacle.is_empty())
     }
 
     /// Returns what has gone wrong in a restore that has ended.
@@ -238,9 +266,13 @@ impl DataRestore {
         }
     }
 
-    /// Ends the wait for the point of the present.
-    pub fn end_saving(&mut self, is_saved: bool) {
+    /// Ends the wait for the point of the present. `night` is the backup that belongs to it.
+    pub fn end_saving(&mut self, is_saved: bool, night: Option<String>) {
         self.stage = RestoreStage::Exchanging;
+        if let Some(source) = &mut self.night {
+            source.displaced = night;
+            self.stage = RestoreStage::Checking;
+        }
         // The replaced files would otherwise be nowhere.
         if !is_saved {
             self.point = None;
@@ -250,21 +282,36 @@ impl DataRestore {
 
     pub fn advance(&mut self, answer: StepAnswer, waited_ms: u64) {
         use RestoreStage::*;
-        use StepAnswer::{Busy, Deployed, Exchanged, Lost, Refused, Working};
+        use StepAnswer::{Busy, Deployed, Exchanged, Fetched, Lost, Refused, Working};
         self.obstacle.clear();
         match (self.stage, answer) {
             (_, Working) => {}
             (Staging, Busy(why)) if waited_ms < STAGING_MS_MAX => self.obstacle = why,
             (Stopping, Busy(why)) if waited_ms < BUSY_MS_MAX => self.obstacle = why,
             (Stopping, Refused(why)) if waited_ms < REFUSED_MS_MAX => self.obstacle = why,
-            (Staging | Stopping, Busy(why) | Refused(why) | Lost(why)) => {
+            (Staging | Stopping | Checking, Busy(why) | Refused(why) | Lost(why)) => {
                 self.stage = Undone;
                 self.obstacle = why;
             }
             (Staging, _) => self.stage = Stopping,
+            (Stopping, _) if self.night.is_some() => self.stage = Saving,
             (Stopping, _) if self.parts.is_empty() => self.stage = Deploying,
             (Stopping, _) if self.point.is_some() => self.stage = Saving,
             (Stopping, _) => self.stage = Exchanging,
+            (Checking, _) => self.stage = Fetching,
+            (Fetching, Busy(why) | Refused(why) | Lost(why)) => self.obstacle = why,
+            (Fetching, Fetched(parts)) => {
+                let displaced = self.night.iter().flat_map(|night| &night.displaced);
+                self.notes.extend(displaced.map(|name| {
+                    Notice::note(format!("The state before the restore is backup {name}."))
+                }));
+                self.parts.extend(parts);
+                self.stage = if self.parts.is_empty() {
+                    Deploying
+                } else {
+                    Exchanging
+                };
+            }
             // The node may have replaced its files before it lost the rest.
             (Exchanging, Lost(why)) => {
                 self.stage = Broken;
@@ -295,7 +342,7 @@ impl DataRestore {
                 }
                 _ => self.stage = Done,
             },
-            (Saving | Exchanging | Done | Undone | Broken, _) => {}
+            (Saving | Fetching | Exchanging | Done | Undone | Broken, _) => {}
         }
     }
 }

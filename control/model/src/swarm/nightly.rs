@@ -107,6 +107,19 @@ impl Keep {
         ]
     }
 
+    /// Takes one `NAME=N`. Returns false if it is none, or if that count is set already.
+    fn set(&mut self, part: &str) -> bool {
+        let (name, number) = part.split_once('=').unwrap_or_default();
+        let count = self.counts().into_iter().find(|(own, _)| *own == name);
+        match (count, number.parse()) {
+            (Some((_, count)), Ok(number)) if *count == 0 => {
+                *count = number;
+                true
+            }
+            _ => false,
+        }
+    }
+
     pub fn is_valid(mut self) -> bool {
         let total: u32 = self
             .counts()
@@ -122,17 +135,7 @@ impl std::str::FromStr for Keep {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let mut keep = Self::default();
-        let is_read = text.split(',').all(|part| {
-            let (name, number) = part.trim().split_once('=').unwrap_or_default();
-            let count = keep
-                .counts()
-                .into_iter()
-                .find(|(own, count)| *own == name && **count == 0);
-            count
-                .zip(number.parse().ok())
-                .map(|((_, count), number)| *count = number)
-                .is_some()
-        });
+        let is_read = text.split(',').all(|part| keep.set(part.trim()));
         (is_read && keep.is_valid()).then_some(keep).ok_or_else(|| {
             format!(
                 "invalid rule {text:?}: write some of last=N,daily=N,weekly=N,monthly=N,yearly=N, for 1 to {} backups in all",
@@ -202,6 +205,9 @@ pub struct NightlyBackup {
     pub accepted: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub risks: Vec<Risk>,
+    /// As in [`Night`], of any attempt.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_filled_card: bool,
 }
 
 /// The result of one attempt.
@@ -215,6 +221,9 @@ pub struct Night {
     pub output: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub risks: Vec<Risk>,
+    /// It has given a site's new card the data of the site's last backup, or has found that there is none.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_filled_card: bool,
 }
 
 #[derive(Clone)]
@@ -275,6 +284,34 @@ impl NightlyBackup {
     /// Returns the schedule that the next attempt follows.
     pub fn next(&self) -> Option<&Schedule> {
         self.candidate.as_ref().or(self.schedule.as_ref())
+    }
+
+    /// Returns the record that has the leader begin a night at once. No earlier request may have had this `id`.
+    #[must_use]
+    pub fn ask(self, id: u64) -> Self {
+        Self {
+            asked: id,
+            answer: None,
+            ..self
+        }
+    }
+
+    /// Returns true if the fleet may make a night by itself.
+    pub fn is_active(&self) -> bool {
+        self.schedule.is_some() && !self.is_waiting
+    }
+
+    /// Returns the backup that the latest request has got, as `DEST#NAME`, or why it is not complete. Returns `None`
+    /// until that night has ended.
+    pub fn asked_backup(&self) -> Option<Result<String, String>> {
+        let Some(schedule) = self.schedule.as_ref().filter(|_| !self.is_waiting) else {
+            return Some(Err("it is off".to_owned()));
+        };
+        let night = self.answer.as_ref()?;
+        Some(match (&night.failure, &night.stored) {
+            (None, Some(name)) => Ok(format!("{}#{name}", schedule.location())),
+            (failure, _) => Err(failure.clone().unwrap_or_default()),
+        })
     }
 
     /// Returns the record for a schedule that comes out of a backup. That restore may be a drill

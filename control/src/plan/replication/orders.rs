@@ -4,7 +4,9 @@
 //! for a point before all of its project's points are prepared.
 
 use super::*;
+use skep_model::backup::BackedUpData;
 use skep_model::data_restore::{DataRestore, RestoreStage};
+use skep_model::nightly::NightlyBackup;
 use skep_model::replication::{LocalPoint, OrderProgress, OrderStage};
 use skep_model::stack::StackHistory;
 
@@ -66,6 +68,8 @@ struct Progress {
     is_complete: bool,
     /// By the name of the replicated volume, or of the node with the other data.
     failures: BTreeMap<String, String>,
+    /// The backup that this stage has got.
+    night: Option<String>,
 }
 
 /// Returns the changes of the orders that reach another stage, or end.
@@ -79,8 +83,15 @@ pub(super) fn advance(input: PlanInput<'_>, timers: &mut Timers) -> Vec<Change> 
     for order in &all {
         let since = *timers.orders.entry(order.id).or_insert(input.now);
         let progress = progress(input, order);
+        if let Some(asking) = ask_for_night(state, order, &progress) {
+            changes.extend(asking);
+            continue;
+        }
         let is_preparing = order.stage == OrderStage::Preparing;
-        let wait_ms = if is_preparing {
+        let wait_ms = if order.takes_night && order.precedes_restore {
+            // The restore cannot do without that night.
+            None
+        } else if is_preparing {
             // A local point is a whole copy, and nothing waits for it but the release.
             (order.places.is_empty() && !progress.is_complete).then_some(RUNNING_WAIT_MS)
         } else if order.stopped.is_empty() && !order.precedes_restore {
@@ -116,11 +127,70 @@ pub(super) fn advance(input: PlanInput<'_>, timers: &mut Timers) -> Vec<Change> 
         }
         let order = PointOrder {
             stage,
+            is_night_asked: false,
             ..order.clone()
         };
         changes.extend(state.put_record(&order.key(), &order).ok().flatten());
     }
     changes
+}
+
+/// Returns the changes that ask for a night, if the order needs one now. It does if a node has failed to copy its data.
+/// The first night runs beside the tasks, so that the second has only their last changes to store.
+fn ask_for_night(state: &State, order: &PointOrder, progress: &Progress) -> Option<Vec<Change>> {
+    let has_failed_to_copy = order.stage == OrderStage::Preparing
+        && !order.places.is_empty()
+        && !progress.failures.is_empty();
+    if order.is_night_asked
+        || order.stage == OrderStage::Stopping
+        || !order.takes_night && !has_failed_to_copy
+    {
+        return None;
+    }
+    let record = state.record("").filter(NightlyBackup::is_active)?;
+    let order = PointOrder {
+        takes_night: true,
+        is_night_asked: true,
+        ..order.clone()
+    };
+    let changes = [
+        state
+            .put_record("", &record.ask(state.version() + 1))
+            .ok()?,
+        state.put_record(&order.key(), &order).ok()?,
+    ];
+    Some(changes.into_iter().flatten().collect())
+}
+
+/// Returns the backup that the present stage of an order has got, or why it is of no use. `None` until it has ended.
+fn night_result(state: &State, order: &PointOrder) -> Option<Result<String, String>> {
+    let record: NightlyBackup = state.record("").unwrap_or_default();
+    if record.is_active() && !order.is_night_asked {
+        return None;
+    }
+    let name = match record.asked_backup()? {
+        Ok(name) => name,
+        Err(reason) => {
+            return Some(Err(format!(
+                "it has no room for a copy, and the nightly backup has failed: {reason}"
+            )));
+        }
+    };
+    // Data that a backup has as a part of a larger directory cannot return alone.
+    let saved: BackedUpData = state.record("").unwrap_or_default();
+    for (node, places) in &order.places {
+        for title in places.iter().map(|place| place.title()) {
+            let mut all = saved.data.iter();
+            if !all
+                .any(|data| data.title == title && data.node.as_ref().is_none_or(|own| own == node))
+            {
+                return Some(Err(format!(
+                    "it has no room for a copy, and the nightly backup does not have {title} by itself"
+                )));
+            }
+        }
+    }
+    Some(Ok(name))
 }
 
 /// Returns true if the release for which the order would stop tasks will not start.
@@ -139,6 +209,7 @@ impl Progress {
 }
 
 fn progress(input: PlanInput<'_>, order: &PointOrder) -> Progress {
+    let state = input.state;
     let is_own =
         |progress: &&OrderProgress| progress.order == order.id && progress.stage == order.stage;
     let result = |node: &NodeId, progress: Option<&OrderProgress>| match progress {
@@ -165,7 +236,8 @@ fn progress(input: PlanInput<'_>, order: &PointOrder) -> Progress {
         let progress = notes.and_then(|notes| notes.order.as_ref()).filter(is_own);
         (name.clone(), result(&record.primary, progress))
     });
-    let of_nodes = order.places.keys().map(|node| {
+    let copying = order.places.keys().filter(|_| !order.takes_night);
+    let of_nodes = copying.map(|node| {
         let mut all = input
             .notes(node)
             .into_iter()
@@ -175,8 +247,19 @@ fn progress(input: PlanInput<'_>, order: &PointOrder) -> Progress {
     let mut progress = Progress {
         is_complete: true,
         failures: BTreeMap::new(),
+        night: None,
     };
-    for (name, result) in of_volumes.chain(of_nodes) {
+    let of_night = order.takes_night.then(|| {
+        let result = night_result(state, order);
+        progress.night = result.clone().and_then(Result::ok);
+        let hosts: Vec<String> = order
+            .places
+            .keys()
+            .map(|node| input.node_name(node))
+            .collect();
+        (hosts.join(" or "), result.map(|result| result.map(drop)))
+    });
+    for (name, result) in of_volumes.chain(of_nodes).chain(of_night) {
         progress.is_complete &= result.is_some();
         progress
             .failures
@@ -205,7 +288,9 @@ fn conclude(input: PlanInput<'_>, order: &PointOrder, progress: &Progress) -> Ve
         Some((_, failure)) => failure.clone(),
         None => "it was not saved in time".to_owned(),
     });
-    let mut changes = Vec::from_iter(state.remove_record::<PointOrder>(&order.key()));
+    let night = progress.night.clone().filter(|_| is_made);
+    let mut changes = Vec::new();
+    changes.extend(state.remove_record::<PointOrder>(&order.key()));
     if let Some(missed) = &missed {
         log::warn!("there is no restore point {}: {missed}", order.label.cause);
     }
@@ -228,6 +313,7 @@ fn conclude(input: PlanInput<'_>, order: &PointOrder, progress: &Progress) -> Ve
             time: input.wall,
             places: order.places.clone(),
             missed,
+            night: night.clone(),
         };
         changes.extend(state.put_record(stack, &point).ok().flatten());
     }
@@ -236,7 +322,7 @@ fn conclude(input: PlanInput<'_>, order: &PointOrder, progress: &Progress) -> Ve
         && restore.id == order.id
         && restore.stage == RestoreStage::Saving
     {
-        restore.end_saving(is_made);
+        restore.end_saving(is_made, night);
         changes.extend(state.put_record("", &restore).ok().flatten());
     }
     changes

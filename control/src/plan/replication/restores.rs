@@ -3,7 +3,7 @@
 use super::*;
 use crate::volumes::hold::Hold;
 use skep_model::backup::SavedVolume;
-use skep_model::data_restore::{DataRestore, RestorePart, RestoreStage};
+use skep_model::data_restore::{DataRestore, NightSource, RestorePart, RestoreStage};
 use skep_model::error::ApiError;
 use skep_model::replication::{
     LocalPoint, OrderStage, PointLabel, PointSource, RestoreRequest, session_name,
@@ -19,6 +19,7 @@ pub(crate) fn restore_of_points(
     let id = random.next_u64();
     let mut fetched: BTreeMap<NodeId, RestorePart> = BTreeMap::new();
     let mut local = BTreeMap::new();
+    let mut night = None;
     for (title, source) in &request.sources {
         let refused = |obstacle| ApiError::conflict(format!("cannot restore {title}: {obstacle}"));
         if !input.is_up(&source.holder) {
@@ -28,6 +29,14 @@ pub(crate) fn restore_of_points(
             )));
         }
         if let Some(point) = local_point(input.state, title, source) {
+            if let Some(name) = point.night {
+                night = Some(NightSource {
+                    point: name,
+                    places: point.places,
+                    displaced: None,
+                });
+                continue;
+            }
             for (node, volumes) in point.places {
                 let hostname = input.node_name(&node);
                 let session = session_name(point.id);
@@ -85,6 +94,7 @@ pub(crate) fn restore_of_points(
         point: (!fetched.is_empty()).then_some(present),
         parts: fetched.into_values().chain(local.into_values()).collect(),
         rollback: request.rollback.clone(),
+        night,
         keeps_files: request.keeps_files,
         ..DataRestore::default()
     })

@@ -31,7 +31,9 @@ pub(crate) fn ties(
     let used = volumes::of_task(state, task);
     let is_sticky = volumes::is_sticky(state, service);
     let others = sharers(pass, service);
-    let imported = imported_kept_volume(input, service, task).map(|node| (node, Tie::Own));
+    let imported = imported_kept_volume(input, service, task)
+        .or_else(|| restored_own_files(input, service, task))
+        .map(|node| (node, Tie::Own));
     if used.is_empty() && !is_sticky && others.is_empty() {
         return imported.into_iter().collect();
     }
@@ -149,6 +151,29 @@ fn imported_kept_volume(
         names.any(|(name, _)| is_kept_volume_of(&service.spec.name, name))
     };
     state.nodes().find(has_volume).map(|node| node.id.clone())
+}
+
+/// Returns the node on which a restore has left the own files of the slot's container, until that takes them.
+fn restored_own_files(
+    input: PlanInput<'_>,
+    service: &Service,
+    task: &Assignment,
+) -> Option<NodeId> {
+    if !service.has_lasting_containers() {
+        return None;
+    }
+    let own = OwnFiles {
+        service: &service.spec.name,
+        slot: task.slot,
+    };
+    let volume = TaskVolume {
+        name: own.volume(),
+        is_per_slot: true,
+        is_kept: false,
+    };
+    holders_of(input, &volume)
+        .next()
+        .map(|node| node.id.clone())
 }
 
 /// Returns the usable nodes that have a live task of the service, or get one in this pass.

@@ -18,6 +18,8 @@ pub struct ExportVolumeOptions<'a> {
     /// A restore point, or empty for the present files.
     pub point: &'a str,
     pub max_pause_ms: Option<i64>,
+    /// The node may send a recording in place of the tar.
+    pub takes_recording: bool,
 }
 
 fn path(volume: &str, route: &str, query: Query) -> String {
@@ -49,7 +51,8 @@ impl Client {
         };
         let mut query = Query::new()
             .with("node", options.node)
-            .with_nonempty("at", options.point);
+            .with_nonempty("at", options.point)
+            .flag("recording", options.takes_recording);
         if let Some(max_pause_ms) = options.max_pause_ms {
             query = query.with("maxPauseMs", max_pause_ms.to_string());
         }

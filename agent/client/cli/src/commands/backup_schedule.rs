@@ -162,10 +162,13 @@ fn show(inv: &Invocation) -> CliResult {
             output.lines().for_each(notices::note);
             format!("no complete backup since {time}, and the last attempt has failed: {failure}")
         }
-        Some(night) => format!(
-            "backup {} of {time} is complete",
-            night.stored.unwrap_or_default()
-        ),
+        Some(Night {
+            stored: Some(name), ..
+        }) => format!("backup {name} of {time} is complete"),
+        Some(night) => {
+            night.output.lines().for_each(notices::note);
+            format!("this card has got the data of the site's last backup at {time}")
+        }
     };
     let settings = status.settings.unwrap_or_default();
     exit::print_line(&format!(

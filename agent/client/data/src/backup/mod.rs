@@ -64,7 +64,7 @@ impl Gaps {
             .then(|| format!("the images of these services: {}", services.join(", ")));
         Self {
             volumes: inventory.map(volumes::doubts).unwrap_or_default(),
-            images: Vec::from_iter(of_services),
+            images: of_services.into_iter().collect(),
         }
     }
 

@@ -12,7 +12,7 @@ use skep_console::slow_note::SlowNote;
 use skep_control::state::Backup;
 use skep_model::backup::SavedVolume;
 use skep_model::identity::{Comparison, DataCopy, DataIdentity, compare};
-use skep_model::{STACK_LABEL, is_one_off};
+use skep_model::{OwnFiles, STACK_LABEL, is_one_off};
 use skep_types::backup::READ_ONLY_LABEL;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -175,6 +175,10 @@ impl Outline {
         let mut lacking = Vec::new();
         for (number, before) in &earlier.summaries {
             let volume = &earlier.volumes[*number];
+            // Each deploy empties a container's own files, which is no loss.
+            if OwnFiles::of(&volume.name).is_some() {
+                continue;
+            }
             let Some(own) = self.successor(earlier, *number) else {
                 lacking.push(label(volume));
                 continue;

@@ -42,8 +42,8 @@ impl Part<'_> {
         }
         let options = ExportVolumeOptions {
             node: node.as_str(),
-            point: "",
             max_pause_ms: Some(max_pause_ms),
+            ..ExportVolumeOptions::default()
         };
         client.export_volume(name, options)
     }
@@ -199,7 +199,8 @@ pub(crate) fn save(
         }
     }
     // Named volumes come first: a gap such as "any others of n2" refers back to them.
-    gaps.volumes.splice(..0, lacking);
+    lacking.append(&mut gaps.volumes);
+    gaps.volumes = lacking;
     Ok(())
 }
 

@@ -1,6 +1,6 @@
 //! The files of a destination on a board's disk, which every client reaches through a manager.
 
-use skep_backup::destination::{Files, PACK_BYTES, read_file};
+use skep_backup::destination::{Directory, Files, read_file};
 use skep_client::routes::nightly::BackupFilePath;
 use skep_client::{Client, RequestError};
 use skep_console::exit::CliResult;
@@ -51,6 +51,8 @@ pub(super) struct BoardFiles {
     client: Arc<Client>,
     /// A request has not returned, so the next one would only wait as long.
     is_hung: AtomicBool,
+    /// It is used in place of the agent, if this process runs on that board.
+    local: Option<Arc<Directory>>,
     pub(super) board: String,
     pub(super) directory: BackupDirectory,
 }
@@ -76,6 +78,7 @@ impl BoardFiles {
                 Ok(directory) => found.push(Self {
                     client,
                     is_hung: AtomicBool::new(false),
+                    local: None,
                     board,
                     directory,
                 }),
@@ -98,10 +101,22 @@ impl BoardFiles {
         describe(&self.client, &self.directory.path)
     }
 
+    /// Spares each byte two passes through the agent. `own` must be the agent that has started this process.
+    pub(super) fn directly_if_local(mut self, own: &Client) -> CliResult<Self> {
+        if own.info()?.swarm.node_id == self.client.info()?.swarm.node_id {
+            let BackupDirectory { path, disk, .. } = self.directory.clone();
+            let pinned = in_time(move || pin(&path, &disk))?;
+            // The disk may have gone before it was pinned.
+            let is_there = self.describe()?.disk == self.directory.disk;
+            self.local = pinned.filter(|_| is_there).map(Arc::new);
+        }
+        Ok(self)
+    }
+
     fn request<T: Send + 'static>(
         &self,
         name: &str,
-        send: impl FnOnce(&Client, &BackupFilePath<'_>) -> io::Result<T> + Send + 'static,
+        send: impl FnOnce(&dyn Files, &str) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         if self.is_hung.load(Ordering::Relaxed) {
             return Err(io::Error::new(
@@ -109,24 +124,31 @@ impl BoardFiles {
                 "the disk does not answer",
             ));
         }
-        let client = self.client.clone();
-        let BackupDirectory { path, disk, .. } = self.directory.clone();
+        let files: Arc<dyn Files> = match &self.local {
+            Some(local) => local.clone(),
+            None => Arc::new(ThroughAgent {
+                client: self.client.clone(),
+                directory: self.directory.clone(),
+            }),
+        };
         let name = name.to_owned();
-        let result = in_time(move || {
-            send(
-                &client,
-                &BackupFilePath {
-                    directory: &path,
-                    disk: &disk,
-                    name: &name,
-                },
-            )
-        });
-        result.inspect_err(|error| {
+        in_time(move || send(&*files, &name)).inspect_err(|error| {
             self.is_hung
-                .store(error.kind() == io::ErrorKind::TimedOut, Ordering::Relaxed)
+                .fetch_or(error.kind() == io::ErrorKind::TimedOut, Ordering::Relaxed);
         })
     }
+}
+
+/// Returns `None` for a directory on the card itself.
+#[cfg(target_os = "linux")]
+fn pin(path: &str, disk: &str) -> io::Result<Option<Directory>> {
+    let pinned = (!disk.is_empty()).then(|| Directory::pinned(path.as_ref(), disk.as_ref()));
+    pinned.transpose()
+}
+
+#[cfg(not(target_os = "linux"))]
+fn pin(_: &str, _: &str) -> io::Result<Option<Directory>> {
+    Ok(None)
 }
 
 /// Returns the name of each board to ask, and a client of it.
@@ -151,48 +173,77 @@ fn boards(client: &Client, board: &str) -> CliResult<Vec<(String, Client)>> {
 }
 
 fn failed(error: RequestError) -> io::Error {
-    io::Error::other(error.message)
+    const INSUFFICIENT_STORAGE: u16 = 507;
+    let kind = match error.status {
+        Some(INSUFFICIENT_STORAGE) => io::ErrorKind::StorageFull,
+        _ => io::ErrorKind::Other,
+    };
+    io::Error::new(kind, error.message)
 }
 
 impl Files for BoardFiles {
     fn get_part(&self, name: &str, offset: u64, length: u64) -> io::Result<Option<Vec<u8>>> {
-        self.request(name, move |client, file| {
-            let response = client
-                .read_backup_file(file, offset, length)
-                .map_err(failed)?;
-            response
-                .map(|response| read_file(response, length))
-                .transpose()
+        self.request(name, move |files, name| {
+            files.get_part(name, offset, length)
         })
     }
 
     fn has(&self, name: &str) -> io::Result<bool> {
-        self.request(name, |client, file| {
-            client.has_backup_file(file).map_err(failed)
-        })
+        self.request(name, |files, name| files.has(name))
     }
 
     fn put(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        let needed = (bytes.len() + PACK_BYTES) as u64;
         let bytes = bytes.to_vec();
-        let written = self.request(name, |client, file| {
-            client.write_backup_file(file, bytes).map_err(failed)
-        });
-        written.map_err(|error| {
-            let is_full = |now: BackupDirectory| {
-                now.disk == self.directory.disk && now.disk_bytes > 0 && now.free_bytes < needed
-            };
-            if error.kind() != io::ErrorKind::TimedOut && self.describe().is_ok_and(is_full) {
-                io::Error::new(io::ErrorKind::StorageFull, error)
-            } else {
-                error
-            }
-        })
+        self.request(name, move |files, name| files.put(name, &bytes))
     }
 
     fn delete(&self, name: &str) -> io::Result<()> {
-        self.request(name, |client, file| {
-            client.remove_backup_file(file).map_err(failed)
-        })
+        self.request(name, |files, name| files.delete(name))
+    }
+}
+
+struct ThroughAgent {
+    client: Arc<Client>,
+    directory: BackupDirectory,
+}
+
+impl ThroughAgent {
+    fn path<'a>(&'a self, name: &'a str) -> BackupFilePath<'a> {
+        BackupFilePath {
+            directory: &self.directory.path,
+            disk: &self.directory.disk,
+            name,
+        }
+    }
+}
+
+impl Files for ThroughAgent {
+    fn get_part(&self, name: &str, offset: u64, length: u64) -> io::Result<Option<Vec<u8>>> {
+        let response = self
+            .client
+            .read_backup_file(&self.path(name), offset, length);
+        response
+            .map_err(failed)?
+            .map(|response| read_file(response, length))
+            .transpose()
+    }
+
+    fn has(&self, name: &str) -> io::Result<bool> {
+        self.client
+            .has_backup_file(&self.path(name))
+            .map_err(failed)
+    }
+
+    fn put(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        let written = self
+            .client
+            .write_backup_file(&self.path(name), bytes.to_vec());
+        written.map_err(failed)
+    }
+
+    fn delete(&self, name: &str) -> io::Result<()> {
+        self.client
+            .remove_backup_file(&self.path(name))
+            .map_err(failed)
     }
 }

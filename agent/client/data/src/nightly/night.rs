@@ -1,6 +1,7 @@
 //! Makes one night's backup, in the process that the leader starts for it.
 
 use super::board::BoardFiles;
+use super::fetch;
 use super::server::Server;
 use crate::backup::volumes::{self, Part};
 use crate::backup::{self, Gaps, images};
@@ -19,7 +20,7 @@ use skep_console::{notices, time};
 use skep_model::backup::CompleteBackup;
 use skep_model::identity::DataCopy;
 use skep_model::nightly::{Night, Risk, Schedule, is_url};
-use skep_model::{SECOND, STACK_LABEL, WallTime};
+use skep_model::{OwnFiles, SECOND, STACK_LABEL, WallTime};
 use skep_types::nightly::NightJob;
 use std::collections::BTreeSet;
 use std::io::{self, Read};
@@ -44,13 +45,13 @@ pub fn run() -> CliResult {
 }
 
 /// The files at a schedule's destination.
-enum Destination {
+pub(super) enum Destination {
     Server(Arc<Server>),
     Board(Arc<BoardFiles>),
 }
 
 impl Destination {
-    fn open(client: &Client, schedule: &Schedule, proxy: &str) -> CliResult<Self> {
+    pub(super) fn open(client: &Client, schedule: &Schedule, proxy: &str) -> CliResult<Self> {
         if is_url(&schedule.destination) {
             return Ok(Self::Server(Arc::new(Server::new(
                 &schedule.destination,
@@ -77,10 +78,10 @@ impl Destination {
                     .or_else(|| (!directory.takes_repositories).then(upgrade))
             },
         )?;
-        Ok(Self::Board(Arc::new(found)))
+        Ok(Self::Board(Arc::new(found.directly_if_local(client)?)))
     }
 
-    fn files(&self) -> Arc<dyn Files> {
+    pub(super) fn files(&self) -> Arc<dyn Files> {
         match self {
             Self::Server(server) => server.clone(),
             Self::Board(board) => board.clone(),
@@ -113,31 +114,61 @@ fn back_up(job: &NightJob, night: &mut Night) -> CliResult {
     let schedule = &job.schedule;
     let client = Client::new(Host::Unix(job.socket.clone()));
     let passphrase = Passphrase::new(schedule.passphrase.as_bytes());
-    let destination = Destination::open(&client, schedule, &job.proxy)?;
-    let found = Found::read(destination.files(), &passphrase)?;
-    if !job.newest.is_empty()
-        && !found
+    let unfilled = |exit: Exit| {
+        if !job.fills_card {
+            return exit;
+        }
+        Exit::failure(format!(
+            "this new card has not got the site's data, so its release waits: {}",
+            exit.message
+        ))
+    };
+    let destination = Destination::open(&client, schedule, &job.proxy).map_err(unfilled)?;
+    let found =
+        Found::read(destination.files(), &passphrase).map_err(|error| unfilled(error.into()))?;
+    if job.fills_card {
+        let has_restored = fetch::fill_card(&client, schedule, &found).map_err(unfilled)?;
+        night.has_filled_card = true;
+        if has_restored {
+            return Ok(());
+        }
+    }
+    let series = found.series_of(&job.fleet, &schedule.former_fleet, &passphrase.text, ROUNDS)?;
+    if !job.newest.is_empty() && !series.has_reached(&job.newest) {
+        let is_taken = found
             .series
             .iter()
-            .any(|series| series.has_reached(&job.newest))
-    {
+            .any(|other| other.has_reached(&job.newest));
+        let cause = if is_taken {
+            "now belongs to a fleet that was restored from it, and expires there: if that is a drill, end its schedule"
+        } else {
+            "is gone: the disk may be another one, or something has deleted its files"
+        };
         night.risks.push(Risk::until_accepted(format!(
-            "backup #{} is gone: the disk may be another one, or something has deleted its files",
+            "backup #{} {cause}",
             job.newest
         )));
     }
-    let series = found.series_of(&job.fleet, &schedule.former_fleet, &passphrase.text, ROUNDS)?;
     if series.index().versions.is_empty() && found.series.len() + found.closed.len() > 0 {
         notices::note(
             "The backups of other fleets or passphrases at this destination stay as they are.",
         );
     }
-    let mut writer = Writer::open(series, schedule.settings.keep())?;
-    let stored = store_with_room(&client, schedule, &passphrase.text, &mut writer);
-    if !writer.given_up().is_empty() {
+    let own_prefix = fetch::title_of(schedule, "");
+    let points = job
+        .points
+        .iter()
+        .filter_map(|title| title.strip_prefix(&own_prefix));
+    let mut writer = Writer::open(
+        series,
+        schedule.settings.keep(),
+        points.map(str::to_owned).collect(),
+    )?;
+    let stored = store_in_attempts(&client, job, &passphrase.text, &mut writer);
+    if let given_up @ [_, ..] = &writer.findings().given_up[..] {
         night.risks.push(Risk::until_accepted(format!(
             "the destination was full, so #{} had to go: keep fewer backups with --keep, or give it more room",
-            writer.given_up().join(", #")
+            given_up.join(", #")
         )));
     }
     let Stored {
@@ -152,7 +183,7 @@ fn back_up(job: &NightJob, night: &mut Night) -> CliResult {
         return Err(format!("it is incomplete, and lacks {lack}").into());
     }
     if let Some(complete) = &mut complete {
-        complete.target = format!("{}#{name}", schedule.location());
+        complete.target = fetch::title_of(schedule, &name);
         backup::record_backup(&client, complete);
     }
     Ok(())
@@ -168,9 +199,8 @@ fn review(job: &NightJob, writer: &mut Writer, risks: &mut Vec<Risk>) -> io::Res
         ));
         risks.extend(series.risks_of(version, &job.accepted));
     }
-    let (count, lacking) = writer.damage()?;
-    if count > 0 {
-        let effect = match lacking.join(", #") {
+    if let count @ 1.. = writer.findings().damaged_files {
+        let effect = match writer.damaged_backups()?.join(", #") {
             names if names.is_empty() => "all that they had is stored again".to_owned(),
             names => format!("#{names} now lack some data"),
         };
@@ -178,11 +208,15 @@ fn review(job: &NightJob, writer: &mut Writer, risks: &mut Vec<Risk>) -> io::Res
             "{count} of the files were damaged or gone, and {effect}: check the disk or the server"
         )));
     }
-    if let Err(error) = writer.tidy_up() {
+    if !job.is_urgent
+        && let Err(error) = writer.tidy_up()
+    {
         risks.push(Risk::while_it_holds(format!(
             "expired backups cannot be deleted, and still take room: {error}"
         )));
     }
+    // If this fails, the next night reports them again.
+    let _ = writer.forget_findings();
     Ok(())
 }
 
@@ -198,31 +232,36 @@ fn now() -> WallTime {
     WallTime(time::own_now().seconds.saturating_mul(SECOND))
 }
 
-fn store_with_room(
+fn store_in_attempts(
     client: &Client,
-    schedule: &Schedule,
+    job: &NightJob,
     passphrase: &str,
     writer: &mut Writer,
 ) -> CliResult<Stored> {
+    let mut data_bytes = 0;
     let mut attempts = 0;
     loop {
         attempts += 1;
-        let error = match writer
-            .prepare(passphrase, now())
-            .and_then(|()| store(client, schedule, writer))
-        {
+        let mut attempt = || {
+            writer.prepare(passphrase, now())?;
+            if !job.is_urgent && attempts == 1 {
+                writer.check_in_turn()?;
+            }
+            store(client, &job.schedule, writer, &mut data_bytes)
+        };
+        let error = match attempt() {
             Ok(stored) => return Ok(stored),
             Err(error) => error,
         };
-        if error.kind() != io::ErrorKind::StorageFull {
-            // If this fails too, the next attempt removes the files since the last checkpoint.
-            let _ = writer.save_progress();
+        if attempts < ATTEMPTS_MAX && writer.recover(&error, data_bytes)? {
+            notices::note(format!(
+                "The backup begins again, after this was dealt with: {error}"
+            ));
+        } else if error.kind() == io::ErrorKind::StorageFull {
+            return Err(format!("{error}: the destination is full, and giving up older backups would not free enough: give it more room").into());
+        } else {
             return Err(error.into());
         }
-        if attempts == ATTEMPTS_MAX || !writer.make_room()? {
-            return Err(format!("{error}: the destination is full, and has no backup that it could do without: give it more room").into());
-        }
-        notices::note("The destination was full. It has room now, so the backup begins again.");
     }
 }
 
@@ -230,8 +269,13 @@ fn failed(exit: impl Into<Exit>) -> io::Error {
     io::Error::other(exit.into().message)
 }
 
-/// Fails with `StorageFull` if the destination has no room.
-fn store(client: &Client, schedule: &Schedule, writer: &mut Writer) -> io::Result<Stored> {
+/// Fails with `StorageFull` if the destination has no room. It sets `data_bytes` to what the boards have measured.
+fn store(
+    client: &Client,
+    schedule: &Schedule,
+    writer: &mut Writer,
+    data_bytes: &mut u64,
+) -> io::Result<Stored> {
     // A site gets its images from its channel.
     let scope = backup::Scope {
         with_images: !schedule.is_ordered,
@@ -241,6 +285,11 @@ fn store(client: &Client, schedule: &Schedule, writer: &mut Writer) -> io::Resul
     let needed = images::list(client, scope, &state).map_err(failed)?;
     let images = images::gather(client, scope, &needed);
     let inventory = volumes::list(client).map_err(failed)?;
+    let lasting = inventory
+        .volumes
+        .iter()
+        .filter(|listed| OwnFiles::of(&listed.volume.name).is_none());
+    *data_bytes = lasting.filter_map(|listed| Some(listed.size?.bytes)).sum();
     let mut gaps = Gaps::of(&images, Some(&inventory));
     let index = volumes::index(&inventory, &images, &gaps);
     crate::omissions::print(&index, None);
@@ -253,7 +302,11 @@ fn store(client: &Client, schedule: &Schedule, writer: &mut Writer) -> io::Resul
         match add_image(client, digest, &mut draft) {
             Err(error) if draft.has_failed() => return Err(error),
             // One damaged image must not leave the volumes without a backup.
-            Err(error) => gaps.images.push(format!("image {digest} ({error})")),
+            Err(error) => {
+                let gap = format!("image {digest} ({error})");
+                draft.add_gap(gap.clone());
+                gaps.images.push(gap);
+            }
             Ok(()) => {}
         }
     }

@@ -119,7 +119,7 @@ impl Destination {
         Ok((found, earlier))
     }
 
-    /// Returns the series that it can open, which are not none, and the passphrases as [`Self::find_series`] does.
+    /// Like [`Self::find_series`], but fails if it can open no series.
     pub(super) fn read(
         &self,
         passphrase: &Passphrase,
@@ -214,13 +214,7 @@ impl Destination {
                 time_of(last)
             ));
         }
-        let snapshot = Archive::open(own).and_then(|archive| archive.snapshot(version));
-        let stored = Stored {
-            snapshot: snapshot.map_err(|error| unreadable(&title, &error))?,
-            title,
-            series: own.clone(),
-            version: version.clone(),
-        };
+        let stored = Stored::new(title, own, version)?;
         Ok((stored, earlier.remove(&own.number()).unwrap_or(passphrase)))
     }
 }
@@ -272,11 +266,7 @@ fn list<'a>(all: impl Iterator<Item = (&'a Series, &'a Version)>) -> String {
             (false, false) => None,
         };
         let titles: Vec<String> = version.data.iter().filter_map(describe).collect();
-        let state = if version.is_complete {
-            "complete"
-        } else {
-            "incomplete"
-        };
+        let state = version.state();
         text += &format!(
             "{}\t{}\t{:.12}\t{}\t{state}\t{}\n",
             series.name_of(version),
@@ -290,6 +280,16 @@ fn list<'a>(all: impl Iterator<Item = (&'a Series, &'a Version)>) -> String {
 }
 
 impl Stored {
+    pub(super) fn new(title: String, series: &Series, version: &Version) -> CliResult<Self> {
+        let snapshot = Archive::open(series).and_then(|archive| archive.snapshot(version));
+        Ok(Self {
+            snapshot: snapshot.map_err(|error| unreadable(&title, &error))?,
+            title,
+            series: series.clone(),
+            version: version.clone(),
+        })
+    }
+
     /// Starts at its first section. Of the volumes with `paths`, the sections of a snapshot have only those.
     pub(crate) fn open(
         &self,

@@ -175,6 +175,8 @@ fn follow(client: &Client, id: u64) -> CliResult<Option<DataRestore>> {
             }
             RestoreStage::Staging => wait.explain("Waiting: skep is fetching the restore point"),
             RestoreStage::Saving => wait.explain("Waiting: skep is saving the present state"),
+            RestoreStage::Checking => wait.explain("Waiting: skep is checking the nightly backup"),
+            RestoreStage::Fetching => wait.explain("Waiting: skep is fetching the nightly backup"),
             _ => {}
         }
         Ok(None)

@@ -18,6 +18,7 @@ mod swarm;
 #[cfg(test)]
 mod tests;
 mod transfer;
+pub(crate) mod unattended;
 
 pub use swarm::{SwarmRestoreOptions, restore_swarm};
 
@@ -219,7 +220,7 @@ impl<'a> Restore<'a> {
                 replaces_files,
                 keeps_files: true,
                 without_primary: heirs.keys().cloned().collect(),
-                is_point: false,
+                ..Replacement::default()
             };
             (destination.holder.clone(), replacement)
         });

@@ -5,6 +5,7 @@
 
 use super::backup_groups::join_groups;
 use super::backup_omissions::{Deployed, LeftOut, NodeContainers, Reason};
+use super::backup_own_files::{self, Homes};
 use super::backup_sources::{self, NodeSources, Source};
 use super::volumes::{CHECKED_QUERY, ask_for_locations};
 use super::{backup_paths, read_state};
@@ -21,7 +22,7 @@ use skep_model::backup::{DataPlace, SavedVolume};
 use skep_model::identity::DataCopy;
 use skep_model::project_files::ProjectFiles;
 use skep_model::replication::ReplicatedVolume;
-use skep_model::{Labels, NodeId, STACK_LABEL, ServiceSpec, WallTime};
+use skep_model::{Labels, NodeId, OwnFiles, STACK_LABEL, ServiceSpec, WallTime};
 use skep_types::backup::{
     ContainerFiles, FoundPath, FoundSource, INVENTORY_PATH, Inventory, ListedVolume, Measured,
     MissingVolume,
@@ -66,6 +67,8 @@ struct Question {
     sources: Vec<String>,
     /// The volumes and paths that need no measuring.
     excluded: Vec<String>,
+    /// As for a recording.
+    without: Vec<String>,
 }
 
 struct Member {
@@ -87,6 +90,8 @@ struct Swarm {
     sources: Vec<Source>,
     projects: BTreeMap<String, ProjectFiles>,
     excluded: BTreeSet<String>,
+    own_files: Homes,
+    excluded_own_files: Vec<String>,
     /// What services have had on nodes that have been removed, by the name of the service.
     lost: Vec<(String, SavedVolume)>,
 }
@@ -108,6 +113,7 @@ async fn list<B: Backups + Peers + Volumes>(call: Call<B>) -> Result<Reply> {
             paths: all("path"),
             sources: all("source"),
             excluded: all("excluded"),
+            without: all("without"),
         };
         return Ok(response::json(&own_volumes(node, question).await));
     }
@@ -129,6 +135,7 @@ async fn list<B: Backups + Peers + Volumes>(call: Call<B>) -> Result<Reply> {
                     paths: paths.into_iter().collect(),
                     sources: sources.iter().cloned().collect(),
                     excluded: swarm.excluded_titles(),
+                    without: swarm.excluded_own_files.clone(),
                 };
                 let answer = ask(
                     node.clone(),
@@ -193,7 +200,8 @@ fn add_identities(inventory: &mut Inventory, answers: &[Answer<'_>]) {
             .find(|answer| answer.member.id == volume.node);
         let found = answer.and_then(|answer| answer.volumes.as_ref().ok());
         listed.copy = found.and_then(|found| found.copies.get(volume.title()).cloned());
-        listed.size = found.and_then(|found| found.sizes.get(volume.title()).copied());
+        let size = found.and_then(|found| found.sizes.get(volume.title()).copied());
+        listed.size = size.or(listed.size);
     }
 }
 
@@ -214,7 +222,9 @@ async fn own_volumes<B: Backups + Volumes>(node: &B, question: Question) -> Node
         }
     }
     let titles = own.plain.keys().chain(own.paths.keys());
-    own.copies = node.mark_data(titles.clone().cloned().collect()).await;
+    // Own files begin anew with each container, so an identity would only make them look lost.
+    let marked = titles.clone().filter(|title| OwnFiles::of(title).is_none());
+    own.copies = node.mark_data(marked.cloned().collect()).await;
     let sources = own.sources.iter();
     let in_projects = sources.filter(|(_, source)| !source.compose_files.is_empty());
     let measured = titles
@@ -224,7 +234,7 @@ async fn own_volumes<B: Backups + Volumes>(node: &B, question: Question) -> Node
     own.sizes = node
         .measure_data(measured, question.excluded.into_iter().collect())
         .await;
-    own.containers = node.survey_containers().await;
+    own.containers = node.survey_containers(question.without).await;
     for (name, copy) in node.held_copies() {
         if copy.held.replica.is_some() {
             own.replicas.insert(name, copy.changed);
@@ -248,6 +258,7 @@ async fn ask<B: Backups + Peers + Volumes>(
     let query: Vec<String> = paths
         .chain(sources)
         .chain(question.excluded.iter().map(|title| ("excluded", title)))
+        .chain(question.without.iter().map(|path| ("without", path)))
         .map(|(key, path)| format!("{key}={}", percent_encode(path)))
         .collect();
     let uri = format!("{INVENTORY_PATH}?{}", query.join("&"));
@@ -316,6 +327,8 @@ impl Swarm {
             sources: backup_sources::list(state, &projects),
             projects,
             excluded: view.excluded_volumes(),
+            own_files: Homes::of(state),
+            excluded_own_files: backup_own_files::excluded(state),
             lost: view.lost_data(),
         }
     }
@@ -433,6 +446,11 @@ impl Swarm {
                 ..ListedVolume::default()
             });
         }
+        let on_node = SavedVolume {
+            current_at: found.time,
+            ..member.volume("")
+        };
+        self.own_files.add(inventory, &on_node, &found.containers);
     }
 
     /// Names the data of removed nodes that no other node has taken over.

@@ -6,7 +6,7 @@
 use skep_control::state::mounts_of_saved;
 use skep_model::backup::{BoundPath, SavedVolume};
 use skep_model::project_files::ProjectFiles;
-use skep_model::{STACK_LABEL, ServiceSpec, is_one_off};
+use skep_model::{OwnFiles, STACK_LABEL, ServiceSpec, is_one_off};
 use skep_types::backup::{
     ContainerFiles, Inventory, ListedVolume, Measured, Omission, READ_ONLY_LABEL,
 };
@@ -221,6 +221,9 @@ impl Deployed<'_> {
                 "give service {} the label skep.no-backup={target}",
                 spec.name
             ),
+            None if let Some(own) = OwnFiles::of(&volume.name) => {
+                format!("give service {} the label skep.no-backup=PATH", own.service)
+            }
             None => "give its service the label skep.no-backup=TARGET".to_owned(),
         };
         Some(format!(
@@ -260,7 +263,7 @@ fn containers(node: &NodeContainers<'_>) -> Vec<Omission> {
                 size_text(container.size),
                 listed(&container.written)
             )));
-        } else if container.size.is_partial {
+        } else if container.size.is_partial && !container.is_lasting {
             all.push(about(stack, format!(
                 "The backup lacks what container {name} has written outside its volumes, which could not be listed: `skep diff {name}` shows it."
             )));

@@ -10,7 +10,7 @@ use skep_backend::{Backups, Peers, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{ApiError, Contact};
 use skep_model::NodeId;
-use skep_model::backup::{BASIS_ENTRIES_MAX, BoundPath, RecordingBasis};
+use skep_model::backup::{BASIS_ENTRIES_MAX, BoundPath, RecordedData, RecordingBasis};
 use skep_types::backup::RECORDING_PATH;
 use skep_units::percent_encode;
 use smol::stream::StreamExt as _;
@@ -50,6 +50,18 @@ async fn record<B: Backups + Peers>(mut call: Call<B>, has_basis: bool) -> Resul
             "the maximum pause must be between 1ms and 1h",
         ));
     }
+    let without = if call.origin.is_node() {
+        call.query
+            .all("without")
+            .into_iter()
+            .map(str::to_owned)
+            .collect()
+    } else {
+        read_state(node, |view| {
+            Ok(super::backup_own_files::excluded(view.state()))
+        })
+        .await?
+    };
     if !call.origin.is_node()
         && let Some(Holder {
             contact,
@@ -62,6 +74,9 @@ async fn record<B: Backups + Peers>(mut call: Call<B>, has_basis: bool) -> Resul
         }
         for json in &bound {
             uri += &format!("&bound={}", percent_encode(json));
+        }
+        for path in &without {
+            uri += &format!("&without={}", percent_encode(path));
         }
         // Without a basis the recording has all, which is right for any receiver.
         if has_basis && takes_basis {
@@ -81,9 +96,12 @@ async fn record<B: Backups + Peers>(mut call: Call<B>, has_basis: bool) -> Resul
         basis = postcard::from_bytes(&call.bytes(BASIS_BYTES_MAX).await?)
             .map_err(|error| Error::invalid(format!("invalid basis of a recording: {error}")))?;
     }
-    let items = node
-        .record_volumes(names.into_iter().collect(), paths, max_pause, basis)
-        .await?;
+    let data = RecordedData {
+        names: names.into_iter().collect(),
+        paths,
+        without,
+    };
+    let items = node.record_volumes(data, max_pause, basis).await?;
     let frames = items.map(|item| Ok(frame(item)));
     Ok(response::streaming(MULTIPLEXED_STREAM, frames))
 }

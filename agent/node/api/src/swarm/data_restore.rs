@@ -14,7 +14,7 @@ use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::{Request, View};
 use skep_model::TaskState;
 use skep_model::data_restore::{
-    DataRestore, RestoreOrder, RestorePart, RestorePlan, RestoreStep, StepAnswer,
+    DataRestore, NightSource, RestoreOrder, RestorePart, RestorePlan, RestoreStep, StepAnswer,
 };
 use skep_model::replication::{ReplicatedVolume, VolumeRequest};
 use skep_types::backup::{
@@ -62,8 +62,11 @@ async fn order<B: SwarmRequests>(node: &B, order: RestoreOrder) -> Result<()> {
     node.request(operation).await.map(drop)
 }
 
+/// Reads a night in a process of the leader. The flag says that it is only to check it.
+type FetchNight<'a> = &'a (dyn Fn(NightSource, bool) -> smol::future::Boxed<StepAnswer> + Sync);
+
 /// Takes the steps of the fleet's restore until it has ended, or this node is no longer the leader.
-pub async fn drive_restore<B: Backend>(node: &B) {
+pub async fn drive_restore<B: Backend>(node: &B, fetch_night: FetchNight<'_>) {
     let read = |view: View<'_>| {
         let state = view.state();
         let restore: DataRestore = state.record("").filter(|_| view.is_leader())?;
@@ -86,7 +89,7 @@ pub async fn drive_restore<B: Backend>(node: &B) {
         } else {
             began = Instant::now();
         }
-        let answer = Box::pin(take(node, &restore, step)).await;
+        let answer = Box::pin(take(node, &restore, step, fetch_night)).await;
         if answer == StepAnswer::Working {
             worked = Instant::now();
         }
@@ -122,11 +125,18 @@ fn client<B: Backend>(node: &B) -> InternalClient<B> {
     InternalClient::new(node.clone(), Caller::local("a restore"))
 }
 
-async fn take<B: Backend>(node: &B, restore: &DataRestore, step: RestoreStep<'_>) -> StepAnswer {
+async fn take<B: Backend>(
+    node: &B,
+    restore: &DataRestore,
+    step: RestoreStep<'_>,
+    fetch_night: FetchNight<'_>,
+) -> StepAnswer {
     let answer = match step {
         RestoreStep::Stage => stage(node, restore).await,
         RestoreStep::Hold => hold(node, restore).await,
         RestoreStep::AwaitPoint => Ok(StepAnswer::Working),
+        RestoreStep::CheckNight(night) => Ok(fetch_night(night.clone(), true).await),
+        RestoreStep::FetchNight(night) => Ok(fetch_night(night.clone(), false).await),
         RestoreStep::Exchange(part) => exchange(node, part, restore.keeps_files).await,
         RestoreStep::AwaitReports => {
             let parts = restore.parts.clone();

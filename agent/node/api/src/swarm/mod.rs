@@ -9,6 +9,7 @@ mod backup_age;
 mod backup_groups;
 mod backup_inventory;
 mod backup_omissions;
+mod backup_own_files;
 mod backup_paths;
 mod backup_recording;
 mod backup_schedule;

@@ -2,7 +2,7 @@
 
 use crate::{ExportStream, Finish, Handle, RestoreProgress, RestoreWithVolumes, VolumeUpload};
 use skep_base::error::Result;
-use skep_model::backup::{BoundPath, HeldCopy, RecordingBasis};
+use skep_model::backup::{HeldCopy, RecordedData, RecordingBasis};
 use skep_model::identity::DataCopy;
 use skep_model::replication::PointSource;
 use skep_types::backup::{ContainerFiles, FoundPath, FoundSource, Measured, Replacement};
@@ -24,12 +24,11 @@ pub trait Backups: Handle {
         excluded: BTreeSet<String>,
     ) -> later!(BTreeMap<String, Measured>);
     /// Finds the files of containers that are in no named volume.
-    fn survey_containers(&self) -> later!(Vec<ContainerFiles>);
+    fn survey_containers(&self, without: Vec<String>) -> later!(Vec<ContainerFiles>);
     /// Streams one instant of several volumes and paths, without a copy on the node's disk.
     fn record_volumes(
         &self,
-        names: Vec<String>,
-        paths: Vec<BoundPath>,
+        data: RecordedData,
         max_pause: Duration,
         basis: RecordingBasis,
     ) -> later!(Result<ExportStream>);

@@ -1,8 +1,7 @@
 //! The operations on volumes.
 
-use crate::{ExportStream, Handle, Volume, VolumeCreate};
+use crate::{ExportRequest, ExportStream, Handle, Volume, VolumeCreate};
 use skep_base::error::Result;
-use std::time::Duration;
 
 /// This node's named volumes.
 pub trait Volumes: Handle {
@@ -14,7 +13,7 @@ pub trait Volumes: Handle {
     /// same name and driver exists.
     fn volume_create(&self, create: VolumeCreate) -> later!(Result<Volume>);
     /// Streams one instant of a volume as a tar. No pause of its containers exceeds `max_pause`.
-    fn volume_export(&self, name: &str, max_pause: Duration) -> later!(Result<ExportStream>);
+    fn volume_export(&self, name: &str, request: ExportRequest) -> later!(Result<ExportStream>);
     /// Removes a volume. Fails with 409 if it is in use, or with 404 if it is missing and `force`
     /// is not set.
     fn volume_remove(&self, name: &str, force: bool) -> later!(Result<()>);

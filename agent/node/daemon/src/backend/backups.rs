@@ -6,7 +6,7 @@ use skep_backend::{
 };
 use skep_base::error::Result;
 use skep_base::threads::unblock;
-use skep_model::backup::{BoundPath, HeldCopy, RecordingBasis, SavedVolume};
+use skep_model::backup::{HeldCopy, RecordedData, RecordingBasis, SavedVolume};
 use skep_model::identity::DataCopy;
 use skep_model::replication::PointSource;
 use skep_types::backup::{ContainerFiles, FoundPath, FoundSource, Measured, Replacement};
@@ -50,21 +50,18 @@ impl Backups for Node {
         unblock(move || executor.measure_data(titles, &excluded)).await
     }
 
-    async fn survey_containers(&self) -> Vec<ContainerFiles> {
+    async fn survey_containers(&self, without: Vec<String>) -> Vec<ContainerFiles> {
         let executor = self.executor().clone();
-        unblock(move || executor.survey_containers()).await
+        unblock(move || executor.survey_containers(&without)).await
     }
 
     async fn record_volumes(
         &self,
-        names: Vec<String>,
-        paths: Vec<BoundPath>,
+        data: RecordedData,
         max_pause: Duration,
         basis: RecordingBasis,
     ) -> Result<ExportStream> {
-        self.executor()
-            .record_volumes(names, paths, max_pause, basis)
-            .await
+        self.executor().record_volumes(data, max_pause, basis).await
     }
 
     fn held_copies(&self) -> BTreeMap<String, HeldCopy> {

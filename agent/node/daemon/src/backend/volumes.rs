@@ -1,9 +1,8 @@
 //! Implements [`Volumes`] with the executor.
 
 use super::Node;
-use skep_backend::{ExportStream, Volume, VolumeCreate, Volumes};
+use skep_backend::{ExportRequest, ExportStream, Volume, VolumeCreate, Volumes};
 use skep_base::error::Result;
-use std::time::Duration;
 
 impl Volumes for Node {
     async fn volumes(&self, sizes: bool) -> Vec<Volume> {
@@ -18,8 +17,8 @@ impl Volumes for Node {
         self.executor().volumes().create(create).await
     }
 
-    async fn volume_export(&self, name: &str, max_pause: Duration) -> Result<ExportStream> {
-        self.executor().export_volume(name, max_pause).await
+    async fn volume_export(&self, name: &str, request: ExportRequest) -> Result<ExportStream> {
+        self.executor().export_volume(name, request).await
     }
 
     async fn volume_remove(&self, name: &str, force: bool) -> Result<()> {

@@ -102,10 +102,12 @@ impl Orders {
         let handovers = policies
             .iter()
             .filter_map(|(name, policy)| Some((name.clone(), policy.handover.clone()?)));
-        let points = view.node_records_of::<PointOrder>();
+        let mut points = view.node_records_of::<PointOrder>();
+        // What a node has copied for such an order is of no more use.
+        points.retain(|_, order| !order.takes_night || order.places.is_empty());
         let made = view.node_records_of::<LocalPoint>().into_values();
         let made = made
-            .filter(|point| point.missed.is_none())
+            .filter(|point| point.missed.is_none() && point.night.is_none())
             .map(|point| session_name(point.id));
         let local_points = Some(made.chain(points.keys().cloned()).collect());
         Self {

@@ -65,6 +65,7 @@ impl Snapshot {
             services,
             is_changed_by_hand: stack::is_changed_by_hand(state, name)
                 || stack::is_stopped_by_hand(state, name),
+            awaits_data: skep_control::nightly::awaits_data(state),
             upgrade: state.record(""),
             os: state.record::<OsUpdate>("").map(|update| update.rollout),
             architectures: architectures(view),

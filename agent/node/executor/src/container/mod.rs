@@ -87,6 +87,11 @@ pub(crate) struct WaitingClient {
 }
 
 impl Container {
+    /// Returns the directory in which overlayfs has what the container has written.
+    pub(crate) fn upper_dir(&self) -> PathBuf {
+        self.dir.join(skep_shim::create::rootfs::UPPER)
+    }
+
     pub(crate) fn new(dir: PathBuf, record: Record, state: State) -> Self {
         let saved = state.clone();
         Self {

@@ -91,8 +91,10 @@ impl ContainerFs {
     ) -> Result<()> {
         let container = self.container_with_layers(name_or_id).await?;
         self.events.emit(&container, "extract-to-dir", &[]);
-        let mounts = container.lock().record.mounts.clone();
-        let writing = self.writes.begin(&mounts, "`cp` is writing to it").await;
+        let writing = self
+            .writes
+            .begin_in(&container, "`cp` is writing to it")
+            .await;
         let fs = self.clone();
         let path = path.to_owned();
         let name_or_id = name_or_id.to_owned();

@@ -42,7 +42,7 @@ impl ContainerFs {
                 .iter()
                 .map(|mount| mount.destination.clone())
                 .collect();
-            ((inner.layers.clone(), mounts), container.dir.join("upper"))
+            ((inner.layers.clone(), mounts), container.upper_dir())
         };
         skep_base::threads::unblock(move || {
             let lower = rootfs::open_image(&layers.0)?;

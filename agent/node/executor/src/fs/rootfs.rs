@@ -147,7 +147,7 @@ impl ContainerFs {
         create_upper(&container.dir, &layers)?;
         Ok(Root {
             _start_guard: (!is_running).then_some(guard),
-            ..open_root(&container.dir.join(UPPER))?
+            ..open_root(&container.upper_dir())?
         })
     }
 }

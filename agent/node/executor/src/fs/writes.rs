@@ -4,6 +4,7 @@
 //! Invariant: a [`Watch`] is intact only if no [`Writing`] has touched its directories since it
 //! began.
 
+use crate::container::Container;
 use crate::container::record::MountRecord;
 use skep_base::mutex::lock;
 use std::collections::BTreeMap;
@@ -70,21 +71,43 @@ impl State {
     }
 }
 
+/// Copy-up also fills a read-only volume.
+fn written_sources(mounts: &[MountRecord]) -> Vec<PathBuf> {
+    let is_written = |it: &&MountRecord| it.kind == "volume" || it.kind == "bind" && it.writable;
+    let written = mounts.iter().filter(is_written);
+    written.map(|it| PathBuf::from(&it.source)).collect()
+}
+
 impl Writes {
     fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
     }
 
-    /// Announces a write through a container's mounts. Copy-up also fills a read-only volume.
+    /// Announces a write through a container's mounts.
     pub(crate) fn begin(
         &self,
         mounts: &[MountRecord],
         what: &'static str,
     ) -> impl Future<Output = Writing> + use<> {
-        let is_written =
-            |it: &&MountRecord| it.kind == "volume" || it.kind == "bind" && it.writable;
-        let written = mounts.iter().filter(is_written);
-        let paths: Vec<_> = written.map(|it| PathBuf::from(&it.source)).collect();
+        self.begin_at(written_sources(mounts), what)
+    }
+
+    /// Like [`Self::begin`], also for the container's own files.
+    pub(crate) fn begin_in(
+        &self,
+        container: &Container,
+        what: &'static str,
+    ) -> impl Future<Output = Writing> + use<> {
+        let mut paths = written_sources(&container.lock().record.mounts);
+        paths.push(container.upper_dir());
+        self.begin_at(paths, what)
+    }
+
+    fn begin_at(
+        &self,
+        paths: Vec<PathBuf>,
+        what: &'static str,
+    ) -> impl Future<Output = Writing> + use<> {
         let writes = self.clone();
         async move {
             loop {

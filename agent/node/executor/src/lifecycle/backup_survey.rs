@@ -1,9 +1,9 @@
-//! Measures what a backup is about to copy, and finds the files of containers that it cannot take.
+//! Measures what a backup is about to copy, and finds the files that containers have outside their volumes.
 //! Calls block.
 //!
 //! Invariant: each call ends after about [`TIME_MAX`]. What it has not finished is marked as partial.
 
-use super::Executor;
+use super::{Executor, own_files};
 use crate::container::Container;
 use crate::disks::is_empty;
 use skep_model::{STACK_LABEL, WallTime, is_ordinary_path};
@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const TIME_MAX: Duration = Duration::from_secs(2);
@@ -104,6 +105,7 @@ impl Budget {
 #[derive(Default)]
 struct Written {
     bytes: u64,
+    is_partial: bool,
     places: BTreeSet<String>,
 }
 
@@ -115,6 +117,46 @@ impl Written {
             self.places.insert(format!("/{}", place.display()));
         }
     }
+}
+
+fn measure_own_files(container: &Container, without: &[PathBuf], budget: &mut Budget) -> Written {
+    let mut own = Written::default();
+    own.is_partial = !budget.walk(&container.upper_dir(), |found| {
+        let is_taken = without.iter().all(|path| path != found.path);
+        if is_taken {
+            own.bytes = own.bytes.saturating_add(found.size());
+        }
+        is_taken
+    });
+    own
+}
+
+/// Returns what a new container would miss of one whose files no backup has.
+fn find_unsaved(container: &Container, budget: &mut Budget) -> Written {
+    let inner = container.lock();
+    let starts = [inner.record.created, inner.state.started_at].map(WallTime::seconds);
+    drop(inner);
+    let mut data = Written::default();
+    let mut cache = Written::default();
+    let upper = container.upper_dir();
+    // A container that has never started may have no layer yet.
+    let is_whole = matches!(upper.try_exists(), Ok(false))
+        || budget.walk(&upper, |found| {
+            let ages = starts.map(|start| found.stat.stx_mtime.tv_sec.saturating_sub(start));
+            let is_from_start = ages.iter().any(|age| (0..=START_SECONDS).contains(age));
+            match worth(found.path, is_from_start) {
+                Worth::Data if found.size() > 0 => data.add(found),
+                Worth::Cache if found.size() > 0 => cache.add(found),
+                _ => {}
+            }
+            !TEMPORARY_DIRECTORIES.map(Path::new).contains(&found.path)
+        });
+    if cache.bytes > CACHE_BYTES_MAX {
+        data.bytes = data.bytes.saturating_add(cache.bytes);
+        data.places.extend(cache.places);
+    }
+    data.is_partial = !is_whole;
+    data
 }
 
 impl Executor {
@@ -159,45 +201,42 @@ impl Executor {
         sizes
     }
 
-    /// Describes the standalone containers, and those of tasks that run or would start again.
-    pub fn survey_containers(&self) -> Vec<ContainerFiles> {
+    /// Describes the standalone containers, and those of tasks that run or would start again. `without` is as
+    /// for a recording.
+    pub fn survey_containers(&self, without: &[String]) -> Vec<ContainerFiles> {
         let mut containers = self.inner.containers.all();
         containers.retain(|container| {
             let inner = container.lock();
             inner.record.task.is_none() || inner.state.is_running() || inner.record.is_lasting()
         });
         containers.sort_by_cached_key(|container| !container.lock().state.is_running());
+        let is_lasting = |container: &mut Arc<Container>| container.lock().record.is_lasting();
+        let mut lasting: Vec<_> = containers.extract_if(.., is_lasting).collect();
+        lasting.retain(|container| self.has_its_compose_name(container));
+        // A backup needs each lasting container, and only names the others.
         containers.truncate(CONTAINERS_MAX);
+        containers.extend(lasting);
         let mut budget = Budget::new(containers.len());
         let all = containers.iter();
-        all.map(|container| self.survey(container, &mut budget))
+        all.map(|container| self.survey(container, without, &mut budget))
             .collect()
     }
 
-    fn survey(&self, container: &Container, budget: &mut Budget) -> ContainerFiles {
-        let inner = container.lock();
-        let record = inner.record.clone();
-        let starts = [record.created, inner.state.started_at].map(WallTime::seconds);
-        drop(inner);
-        let mut data = Written::default();
-        let mut cache = Written::default();
-        let upper = container.dir.join("upper");
-        // A container that has never started may have no layer yet.
-        let is_whole = matches!(upper.try_exists(), Ok(false))
-            || budget.walk(&upper, |found| {
-                let ages = starts.map(|start| found.stat.stx_mtime.tv_sec.saturating_sub(start));
-                let is_from_start = ages.iter().any(|age| (0..=START_SECONDS).contains(age));
-                match worth(found.path, is_from_start) {
-                    Worth::Data if found.size() > 0 => data.add(found),
-                    Worth::Cache if found.size() > 0 => cache.add(found),
-                    _ => {}
-                }
-                !TEMPORARY_DIRECTORIES.map(Path::new).contains(&found.path)
-            });
-        if cache.bytes > CACHE_BYTES_MAX {
-            data.bytes = data.bytes.saturating_add(cache.bytes);
-            data.places.extend(cache.places);
-        }
+    fn survey(
+        &self,
+        container: &Container,
+        without: &[String],
+        budget: &mut Budget,
+    ) -> ContainerFiles {
+        let record = container.lock().record.clone();
+        let mut own_files = own_files::volume_name(container);
+        let data = if own_files.is_some() {
+            let selection = own_files::selection(container, without);
+            own_files.take_if(|_| !own_files::has_any(container, &selection));
+            measure_own_files(container, &selection.without, budget)
+        } else {
+            find_unsaved(container, budget)
+        };
         let volumes = &self.inner.mounts.volumes;
         let writable = record.mounts.iter().filter(|mount| mount.writable);
         let anonymous = writable.clone().filter(|mount| {
@@ -216,10 +255,13 @@ impl Executor {
                 .map_or_else(|| container.name(), str::to_owned),
             stack: stack.cloned().unwrap_or_default(),
             is_standalone: record.task.is_none(),
+            is_lasting: record.is_lasting(),
+            own_files,
+            image: record.create.config.image.clone(),
             written: data.places.into_iter().collect(),
             size: Measured {
                 bytes: data.bytes,
-                is_partial: !is_whole,
+                is_partial: data.is_partial,
             },
             anonymous: anonymous.map(|mount| mount.destination.clone()).collect(),
             bound: bound.map(|mount| mount.source.clone()).collect(),

@@ -135,12 +135,13 @@ impl Executor {
     }
 }
 
-/// Returns true if the container has processes, and a writable mount of one of `trees`.
+/// Returns true if the container has processes, and one of `trees` is its upper directory or a writable mount.
 pub(super) fn can_write(container: &Container, trees: &Trees) -> bool {
     let inner = container.lock();
     let mut mounts = inner.record.mounts.iter();
     (inner.shim.is_some() || inner.state.is_running())
-        && mounts.any(|it| it.writable && trees.mounted_by(it))
+        && (mounts.any(|it| it.writable && trees.mounted_by(it))
+            || trees.roots.contains(&container.upper_dir()))
 }
 
 /// Returns once the shim has ended its holds, which it does a moment after they are dropped.

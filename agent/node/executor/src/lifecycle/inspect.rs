@@ -135,7 +135,7 @@ impl Executor {
         let overlay = [
             ("LowerDir", layers.join(":")),
             ("MergedDir", text(container.dir.join("merged"))),
-            ("UpperDir", text(container.dir.join("upper"))),
+            ("UpperDir", text(container.upper_dir())),
             ("WorkDir", text(container.dir.join("work"))),
         ];
         HostFiles {
@@ -153,7 +153,7 @@ impl Executor {
     }
 
     async fn measure_size(&self, container: &Arc<Container>) -> ContainerSize {
-        let upper = container.dir.join("upper");
+        let upper = container.upper_dir();
         let layers = container.lock().layers.clone();
         skep_base::threads::unblock(move || {
             let bytes = |size: u64| i64::try_from(size).unwrap_or(i64::MAX);

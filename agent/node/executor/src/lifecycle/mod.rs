@@ -14,6 +14,7 @@ pub(crate) mod freeze;
 mod hooks;
 mod image_trials;
 mod inspect;
+mod own_files;
 mod project_files;
 mod remove;
 mod restore;

@@ -49,7 +49,7 @@ impl Executor {
         container.lock().state.check_start()?;
         let writes = &self.inner.fs.writes;
         let what = "a container is starting with it";
-        let writing = writes.begin(&container.lock().record.mounts, what);
+        let writing = writes.begin_in(container, what);
         let _writing = writing.await;
         // Do this before taking a start permit: an unreachable log server blocks for seconds, and a
         // file server for minutes.
@@ -202,6 +202,7 @@ impl Executor {
             (inner.record.mounts.clone(), inner.layers.clone())
         };
         ExitRecord::remove(&container.dir)?;
+        self.take_restored_files(container)?;
         rootfs::create_upper(&container.dir, &layers)?;
         self.inner.mounts.populate_volumes(&mounts, &layers)
     }

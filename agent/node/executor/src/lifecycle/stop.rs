@@ -327,7 +327,7 @@ impl Executor {
             .unpause(container.id.as_str())?;
         let writes = &self.inner.fs.writes;
         let what = "its container is being unpaused";
-        let writing = writes.begin(&container.lock().record.mounts, what);
+        let writing = writes.begin_in(container, what);
         let _writing = writing.await;
         self.thaw(container).await?;
         // If the container was killed and has exited in the meantime, there is nothing to save.

@@ -57,8 +57,25 @@ fn fd_path(fd: &OwnedFd) -> PathBuf {
 
 /// Fills an empty `volume` from `image`, a directory in a mounted view of the image.
 pub(crate) fn copy_up(image: &Path, volume: &Path) -> Result<()> {
+    copy_into(image, volume, Source::Merged)
+}
+
+/// Fills an empty directory with a copy of an overlay's layer, durably.
+pub(crate) fn copy_layer(layer: &Path, to: &Path) -> Result<()> {
+    copy_into(layer, to, Source::Layer)?;
+    sync_tree(to).map_err(|error| disk::io_error("sync", to, &error))
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Merged,
+    /// It needs the attributes of overlayfs, which tell what it hides.
+    Layer,
+}
+
+fn copy_into(image: &Path, volume: &Path, source: Source) -> Result<()> {
     let top = File::open(volume).map_err(|e| disk::io_error("read", volume, &e))?;
-    copy_tree(image, &top.into()).map_err(|WalkError { path, error }| {
+    copy_tree(image, &top.into(), source).map_err(|WalkError { path, error }| {
         // `AlreadyExists` means that another node is filling a shared (NFS) volume: keep its files.
         if error.kind() != io::ErrorKind::AlreadyExists {
             remove_partial_copy(image, volume);
@@ -125,7 +142,7 @@ fn remove_partial_copy(image: &Path, volume: &Path) {
 }
 
 /// Copies what is in `image` into the volume, depth first.
-fn copy_tree(image: &Path, volume: &OwnedFd) -> Result<(), WalkError> {
+fn copy_tree(image: &Path, volume: &OwnedFd, source: Source) -> Result<(), WalkError> {
     let at_top = |error| WalkError {
         path: PathBuf::new(),
         error,
@@ -144,7 +161,7 @@ fn copy_tree(image: &Path, volume: &OwnedFd) -> Result<(), WalkError> {
         entry.xattrs = inode.xattrs(XATTRS_BYTES_MAX)?;
         // Some attributes are internal to overlayfs, and a copy is other data than its source.
         entry.xattrs.retain(|xattr| {
-            !xattr.name.starts_with(b"trusted.overlay.")
+            (source == Source::Layer || !xattr.name.starts_with(b"trusted.overlay."))
                 && xattr.name != skep_model::identity::XATTR.as_bytes()
         });
         links.apply(&mut entry, &inode)?;

@@ -30,7 +30,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-pub(crate) use copy::{copy_up, tree_size};
+pub(crate) use copy::{copy_layer, copy_up, tree_size};
 
 /// Name length limits in characters: Docker's minimum, and the maximum of a file name.
 const NAME_CHARS_MIN: usize = 2;

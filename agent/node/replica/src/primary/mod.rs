@@ -46,7 +46,7 @@ pub struct Selection {
 }
 
 impl Selection {
-    fn has(&self, path: &Path) -> bool {
+    pub fn has(&self, path: &Path) -> bool {
         let is_chosen = self.only.as_ref().is_none_or(|only| only.starts_with(path));
         is_chosen && !self.without.iter().any(|left| left == path)
     }
@@ -68,6 +68,7 @@ pub struct Source {
     pub(crate) recent: Duration,
     /// Only a round that goes into a backup has one. That is needed most when the disk takes no writes.
     pub(crate) basis: Option<Arc<RecordingBasis>>,
+    is_export: bool,
 }
 
 impl Source {
@@ -86,12 +87,21 @@ impl Source {
             backoff: None,
             recent: skep_tree::ctime::RECENT,
             basis: None,
+            is_export: false,
         }
     }
 
     /// Limits a recording to a part of the directory.
     pub fn with_selection(self, selection: Selection) -> Self {
         Self { selection, ..self }
+    }
+
+    /// Gives a recording what only a tar archive needs: the identity of the data, and which files have holes.
+    pub fn for_export(self) -> Self {
+        Self {
+            is_export: true,
+            ..self
+        }
     }
 
     /// Keeps no hashes that would fill the file system of `state` beyond `bytes`. A file without

@@ -9,9 +9,11 @@ use super::{sender::Sender, volume::Volume};
 use crate::blocks::{CHUNK, CHUNK_BYTES, FILE_BYTES_MAX, HOLE, UNKNOWN};
 use crate::manifest::{Id, Origin, ROOT, Record, State};
 use crate::walk::{Entry, walk};
+use crate::wire::Change;
 use crate::witness::Version;
 use crate::{Check, DamagedFile, attributes::Attributes, disk, index::IdSet};
 use rustix::fs::{CWD, FileType, OFlags};
+use skep_tree::Inode;
 use std::{fs::File, io, os::unix::ffi::OsStrExt, time::Instant};
 
 /// The most damaged paths that a round reports.
@@ -180,21 +182,27 @@ impl Pass<'_, '_, '_> {
             && self.volume.witnesses.matches(version, inode.state.content) == Some(true)
     }
 
-    fn copy(&mut self, entry: &Entry, id: Id, stamp: u64) -> io::Result<bool> {
+    fn copy_attributes(&mut self, entry: &Entry, inode: &Inode, id: Id) -> io::Result<()> {
         let old = self.volume.index.get(id);
-        let Some(inode) = entry.pin()? else {
-            return Ok(false);
-        };
-        let mut attributes = Attributes::read(&inode, &entry.stat)?;
+        let mut attributes = Attributes::read(inode, &entry.stat)?;
         // A backup has the identity in its index. As an attribute, it would fail the extraction by an
         // earlier version in a container, which may not set it.
-        if self.volume.source.basis.is_some() {
+        if self.volume.source.basis.is_some() && !self.volume.source.is_export {
             attributes.drop_identity();
         }
         if old.is_free() || self.volume.index.hash_attributes(&attributes)? != old.attributes {
             self.volume
                 .record(self.sender, Record::Attributes(id, attributes))?;
         }
+        Ok(())
+    }
+
+    fn copy(&mut self, entry: &Entry, id: Id, stamp: u64) -> io::Result<bool> {
+        let old = self.volume.index.get(id);
+        let Some(inode) = entry.pin()? else {
+            return Ok(false);
+        };
+        self.copy_attributes(entry, &inode, id)?;
         self.volume.bind(id, entry.identity);
         let state = State {
             identity: entry.identity,
@@ -209,6 +217,9 @@ impl Pass<'_, '_, '_> {
             return self.volume.set_state(self.sender, id, state).map(|()| true);
         }
         disk::ensure(state.size <= FILE_BYTES_MAX, "it exceeds 16 TiB; remove it")?;
+        if self.volume.source.is_export && inode.is_sparse() {
+            self.volume.put(self.sender, Change::Sparse(id), &[])?;
+        }
         let basis = self.volume.source.basis.as_ref();
         if old.is_free()
             && stamp != 0

@@ -166,7 +166,7 @@ impl Stage {
     ) -> io::Result<()> {
         let takes_space = match change {
             Change::Record(Record::Attributes(id, _)) => self.index.get(*id).is_free(),
-            Change::Record(_) | Change::Punch { .. } => false,
+            Change::Record(_) | Change::Punch { .. } | Change::Sparse(_) => false,
             Change::Write { .. } | Change::Known { .. } => true,
         };
         let is_removal = matches!(change, Change::Record(Record::Remove(_)));
@@ -183,7 +183,7 @@ impl Stage {
             *check = self.written + SPACE_CHECK_BYTES;
         }
         let result = match *change {
-            Change::Known { .. } => Err(crate::wire::unexpected()),
+            Change::Known { .. } | Change::Sparse(_) => Err(crate::wire::unexpected()),
             Change::Record(ref record) => self.record(replica, record),
             Change::Write { id, offset } => self.write(replica, id, offset, data.len(), Some(data)),
             Change::Punch { id, offset, blocks } => {

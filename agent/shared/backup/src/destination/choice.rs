@@ -4,6 +4,7 @@
 //! empty application of a new card.
 
 use super::{Data, Index, Version};
+use skep_model::OwnFiles;
 
 /// Returns the position of a series and its newest complete version, or why the owner must choose.
 pub fn newest<'a>(series: &[&'a Index]) -> Result<(usize, &'a Version), String> {
@@ -15,13 +16,7 @@ pub fn newest<'a>(series: &[&'a Index]) -> Result<(usize, &'a Version), String> 
     if newest.is_empty() {
         return Err("has no complete backup".to_owned());
     }
-    let mut heirs = newest.iter().filter(|(position, version)| {
-        let mut others = newest.iter().filter(|(other, _)| other != position);
-        others.all(|(_, other)| descends(version, other))
-    });
-    let Some(&(position, version)) = heirs.next().filter(|_| heirs.next().is_none()) else {
-        return Err("has the backups of several fleets".to_owned());
-    };
+    let (position, version) = heir(&newest).ok_or("has the backups of several fleets")?;
     let mut earlier = complete(series[position]).flat_map(Version::holdings);
     match earlier.find(|data| version.replaces(data)) {
         Some(data) => Err(format!(
@@ -30,6 +25,27 @@ pub fn newest<'a>(series: &[&'a Index]) -> Result<(usize, &'a Version), String> 
         )),
         None => Ok((position, version)),
     }
+}
+
+/// Returns what a site has last run with, on whichever card, and the position of its series. It may be incomplete.
+pub fn last_with_data<'a>(series: &[&'a Index]) -> Option<(usize, &'a Version)> {
+    let has_data = |version: &&Version| version.holdings().next().is_some();
+    let last: Vec<(usize, &Version)> = series
+        .iter()
+        .enumerate()
+        .filter_map(|(position, index)| Some((position, index.versions.iter().rfind(has_data)?)))
+        .collect();
+    // A card's clock may be wrong, so it decides only between cards of which none has continued the others.
+    heir(&last).or_else(|| last.iter().copied().max_by_key(|(_, version)| version.time))
+}
+
+/// Returns the only one of the versions that descends from all others. Each has the position of its series.
+fn heir<'a>(versions: &[(usize, &'a Version)]) -> Option<(usize, &'a Version)> {
+    let mut heirs = versions.iter().filter(|(position, version)| {
+        let mut others = versions.iter().filter(|(other, _)| other != position);
+        others.all(|(_, other)| descends(version, other))
+    });
+    heirs.next().filter(|_| heirs.next().is_none()).copied()
 }
 
 fn complete(index: &Index) -> impl DoubleEndedIterator<Item = &Version> {
@@ -42,5 +58,6 @@ fn descends(version: &Version, other: &Version) -> bool {
     other.holdings().any(|data| data.copy.identity.is_some())
         && other
             .holdings()
+            .filter(|data| OwnFiles::of(&data.title).is_none())
             .all(|data| version.continues(data) || data.copy.identity.is_none() && has_title(data))
 }

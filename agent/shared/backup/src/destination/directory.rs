@@ -1,22 +1,70 @@
 //! A destination that is a directory of this machine.
 
+use super::series::SUSPECT_FILE;
 use super::{FILE_BYTES_MAX, Files, INDEX_NAMES, REPOSITORY_DIR, SERIES_MAX, read_file};
 use skep_model::nightly::BACKUPS_DIR;
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 const WRITE_BYTES: usize = 256 << 10;
 
+/// The numbers of the drafts that this process is writing.
+static DRAFTS: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
+
+/// The lowest number that no other write has. So the next writes clear away the drafts that a power cut has left.
+struct DraftNumber {
+    number: u32,
+}
+
+impl DraftNumber {
+    fn take() -> Self {
+        let mut taken = DRAFTS.lock().unwrap_or_else(PoisonError::into_inner);
+        let number = (0..=u32::MAX).find(|number| taken.insert(*number));
+        Self {
+            number: number.unwrap_or_default(),
+        }
+    }
+}
+
+impl Drop for DraftNumber {
+    fn drop(&mut self) {
+        let mut taken = DRAFTS.lock().unwrap_or_else(PoisonError::into_inner);
+        taken.remove(&self.number);
+    }
+}
+
 pub struct Directory {
-    pub(super) root: PathBuf,
+    root: PathBuf,
+    /// What errors call it.
+    shown: PathBuf,
+    _disk: Option<File>,
 }
 
 impl Directory {
     pub fn new(destination: &Path) -> Self {
         Self {
             root: destination.join(BACKUPS_DIR),
+            shown: destination.join(BACKUPS_DIR),
+            _disk: None,
         }
+    }
+
+    /// Like [`Self::new`], but it stays on the file system that is mounted at `disk` now. So nothing is written onto
+    /// the card if that disk is unplugged.
+    #[cfg(target_os = "linux")]
+    pub fn pinned(destination: &Path, disk: &Path) -> io::Result<Self> {
+        use std::os::fd::AsRawFd as _;
+        let below = destination.strip_prefix(disk).map_err(io::Error::other)?;
+        let disk = File::open(disk)?;
+        let top = PathBuf::from(format!("/proc/self/fd/{}", disk.as_raw_fd()));
+        Ok(Self {
+            root: top.join(below).join(BACKUPS_DIR),
+            shown: destination.join(BACKUPS_DIR),
+            _disk: Some(disk),
+        })
     }
 
     pub fn has_backups(&self) -> io::Result<bool> {
@@ -46,10 +94,16 @@ impl Directory {
         if !is_valid {
             return Err(io::Error::other(format!("{name:?} is no file of a backup")));
         }
-        let path = self.root.join(name);
-        action(&path).map_err(|error| {
+        action(&self.root.join(name)).map_err(|error| {
+            let kind = match error.kind() {
+                io::ErrorKind::QuotaExceeded => io::ErrorKind::StorageFull,
+                kind => kind,
+            };
             let reason = skep_units::error_text(&error);
-            io::Error::new(error.kind(), format!("{}: {reason}", path.display()))
+            io::Error::new(
+                kind,
+                format!("{}: {reason}", self.shown.join(name).display()),
+            )
         })
     }
 
@@ -61,15 +115,23 @@ impl Directory {
     pub fn write(&self, name: &str, content: impl Read) -> io::Result<()> {
         self.at(name, |path| {
             let parent = path.parent().unwrap_or(&self.root);
-            if !parent.exists() {
+            let missing = parent.ancestors().take_while(|dir| !dir.exists()).count();
+            if missing > 0 {
                 fs::create_dir_all(parent)?;
-                parent.ancestors().skip(1).for_each(sync_directory);
+                parent
+                    .ancestors()
+                    .skip(1)
+                    .take(missing)
+                    .for_each(sync_directory);
             }
-            // One name for all drafts of a series lets the next write clear away what a power cut has left.
-            let draft = self
-                .root
-                .join(name.split('/').next().unwrap_or_default())
-                .join("draft");
+            let (series, file) = name.split_once('/').unwrap_or_default();
+            let held = DraftNumber::take();
+            // Only this file is also written by readers, which are other processes.
+            let draft = match file {
+                SUSPECT_FILE => format!("draft-{SUSPECT_FILE}"),
+                _ => format!("draft-{}", held.number),
+            };
+            let draft = self.root.join(series).join(draft);
             let written = write_draft(&draft, content).and_then(|()| fs::rename(&draft, path));
             written.inspect_err(|_| drop(fs::remove_file(&draft)))?;
             sync_directory(parent);

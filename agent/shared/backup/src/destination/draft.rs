@@ -17,6 +17,7 @@ use super::{Data, Version};
 use crate::images::{INDEX_FILE, index_file};
 use crate::sections::Index;
 use crate::unpack::{self, LEDGERS, Totals, Tree, invalid};
+use skep_model::OwnFiles;
 use skep_model::backup::PIECE_BYTES;
 use skep_model::identity::DataCopy;
 use skep_restic::{Id, Node, is_damage};
@@ -156,18 +157,17 @@ impl<'a> Draft<'a> {
             has_it,
             &format!("{IMAGES_DIR}/{key}"),
             |repository, tree| {
-                let mut bytes = Some(0);
+                let mut bytes = 0;
+                let mut is_whole = true;
                 repository.walk(tree, (), |repository, (), node| {
-                    let is_whole = node
-                        .content
-                        .iter()
-                        .all(|id| repository.length_of(*id).is_some());
-                    bytes = bytes
-                        .filter(|_| is_whole)
-                        .map(|bytes| bytes + node.entry.size);
+                    let mut pieces = node.content.iter();
+                    is_whole &= pieces.all(|id| repository.length_of(*id).is_some());
+                    bytes += node.entry.size;
                     Ok(Some(()))
                 })?;
-                earlier = bytes.zip(Some(repository.read_tree(tree)?));
+                if is_whole {
+                    earlier = Some((bytes, repository.read_tree(tree)?));
+                }
                 Ok(())
             },
         )?;
@@ -189,10 +189,15 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
+    /// Names something that the backup should have, and lacks.
+    pub fn add_gap(&mut self, gap: String) {
+        self.manifest.index.gaps.push(gap);
+    }
+
     fn store_file(&mut self, name: &str, bytes: &[u8]) -> io::Result<Node> {
         let pieces = bytes
             .chunks(PIECE_BYTES)
-            .map(|piece| self.writer.store_piece(piece));
+            .map(|piece| self.writer.store_piece(piece.into()));
         Ok(Node {
             entry: Entry::file(name, bytes.len() as u64),
             content: pieces.collect::<io::Result<_>>()?,
@@ -214,12 +219,15 @@ impl<'a> Draft<'a> {
                 title: saved.title().to_owned(),
                 board: board.unwrap_or_default(),
                 copy: index.copies.get(number).unwrap_or(&unknown).clone(),
-                bytes: Some(stored.totals.bytes),
+                // Each deploy empties a container's own files, which is no risk.
+                bytes: OwnFiles::of(&saved.name)
+                    .is_none()
+                    .then_some(stored.totals.bytes),
                 directory: stored.directory.clone(),
                 was_continued: false,
             }
         });
-        version.data.splice(..0, volumes);
+        version.data = volumes.chain(version.data).collect();
         version.images = self.manifest.images.keys().cloned().collect();
         let manifest = serde_json::to_vec(&self.manifest)?;
         let own = vec![
@@ -264,7 +272,7 @@ impl Built {
 }
 
 impl Writer {
-    /// Lets `read` see a directory of the newest backup that `has_it`. That only saves work, so it may be damaged.
+    /// Calls `read` with a directory of the newest backup that `has_it`. The new backup can do without that directory.
     fn read_earlier(
         &mut self,
         has_it: impl Fn(&Version) -> bool,
@@ -278,16 +286,14 @@ impl Writer {
         else {
             return Ok(());
         };
-        let found = self
-            .repository
-            .find(Node::directory("", root), names_of(directory));
+        let found = self.repository.find(root, names_of(directory));
         let result = found.and_then(|found| match found.and_then(|node| node.subtree) {
             Some(tree) => read(&mut self.repository, tree),
             None => Ok(()),
         });
         let result = match result {
-            // The new backup must not refer to what is damaged.
-            Err(error) if is_damage(&error) => self.check_all(),
+            // Until all packs are checked, the new backup might refer to other damaged blobs.
+            Err(error) if is_damage(&error) && self.has_checked_all => Ok(()),
             result => result,
         };
         self.watch(result)

@@ -13,6 +13,8 @@ pub struct Index {
     pub fleet: String,
     /// Counts the writes of the index.
     pub generation: u64,
+    /// Each write draws it anew. It tells apart what a card and its clone have written as the same generation.
+    pub(super) nonce: u32,
     /// The oldest comes first, whatever their times are.
     pub versions: Vec<Version>,
     /// `None` until this version has written to the series.
@@ -35,6 +37,16 @@ pub(super) struct Repository {
     /// The versions that have expired since the last pruning, and the bytes that they had added.
     pub(super) expired_versions: u64,
     pub(super) expired_bytes: u64,
+    pub(super) findings: Findings,
+}
+
+/// What the owner has yet to be told. A night may end early, so it is stored together with its cause.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Findings {
+    pub damaged_files: usize,
+    /// The names of the backups that were given up for room.
+    pub given_up: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -155,6 +167,14 @@ impl Index {
 impl Version {
     pub(super) fn tree(&self) -> Option<Id> {
         self.snapshot.as_ref().map(|snapshot| snapshot.tree)
+    }
+
+    pub fn state(&self) -> &'static str {
+        if self.is_complete {
+            "complete"
+        } else {
+            "incomplete"
+        }
     }
 
     /// Returns the bytes that the destination has got for it.

@@ -36,7 +36,12 @@ impl RepositoryFiles {
 
     /// Returns what the last writer has noted. Its index may name some of that since.
     pub(super) fn read_journal(&self) -> io::Result<Vec<String>> {
-        let sealed = self.vault.files.get(&self.vault.path(JOURNAL_FILE))?;
+        let read = || self.vault.files.get(&self.vault.path(JOURNAL_FILE));
+        // A bad sector must not end the nights. Without the journal, some unused files may stay.
+        let sealed = read().or_else(|_| read()).or_else(|error| {
+            let other = self.vault.files.has(&self.vault.path(JOURNAL_FILE));
+            other.map(|_| None).map_err(|_| error)
+        })?;
         let json = sealed.and_then(|sealed| self.vault.unseal(JOURNAL_FILE, sealed));
         Ok(json
             .and_then(|json| serde_json::from_slice(&json).ok())
@@ -65,6 +70,7 @@ impl Files for RepositoryFiles {
         self.vault
             .files
             .put(&self.vault.path(JOURNAL_FILE), &journal)?;
+        drop(unfinished);
         self.vault.put(&in_series(name), bytes)
     }
 

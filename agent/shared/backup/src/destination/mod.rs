@@ -46,10 +46,10 @@ mod writer;
 
 pub use directory::Directory;
 pub use draft::Draft;
-pub use index::{Data, Index, Version};
+pub use index::{Data, Findings, Index, Version};
 pub use pieces::Parent;
 pub use series::{Found, Series};
-pub use skep_restic::{FILE_BYTES_MAX, Files, Node, PACK_BYTES};
+pub use skep_restic::{FILE_BYTES_MAX, Files, Node};
 pub use snapshot::{Archive, Manifest, Snapshot};
 pub use writer::Writer;
 
@@ -59,12 +59,12 @@ use std::io::{self, Read as _};
 const SERIES_MAX: usize = 16;
 const INDEX_NAMES: [&str; 2] = ["index", "index.copy"];
 /// The directory of a series that is its restic repository.
-pub const REPOSITORY_DIR: &str = "restic";
+const REPOSITORY_DIR: &str = "restic";
 
 /// Reads at most `length` bytes of a destination's file.
 pub fn read_file(from: impl io::Read, length: u64) -> io::Result<Vec<u8>> {
     // With room for a pack, the buffer does not double.
-    let mut bytes = Vec::with_capacity(length.min(PACK_BYTES as u64 + 1024) as usize);
+    let mut bytes = Vec::with_capacity(length.min(skep_restic::PACK_BYTES as u64 + 1024) as usize);
     from.take(length.min(FILE_BYTES_MAX))
         .read_to_end(&mut bytes)?;
     Ok(bytes)

@@ -14,7 +14,7 @@ const PIECE: u64 = PIECE_BYTES as u64;
 /// A later pass of a recording changes single blocks, and may do so again. This many bytes of them wait in memory.
 const CHANGED_BYTES_MAX: usize = 8 << 20;
 /// The most bytes of a file. Its holes need pieces too, so its list has 128 MB then.
-const FILE_BYTES_MAX: u64 = 1 << 40;
+const SAVED_FILE_BYTES_MAX: u64 = 1 << 40;
 
 type Inode = u32;
 
@@ -23,7 +23,7 @@ type Inode = u32;
 pub struct Parent {
     /// The pieces of each file, by its stamp.
     files: HashMap<u64, Box<[Id]>>,
-    /// They are sorted.
+    /// The pieces of all files, sorted.
     pieces: Vec<Id>,
 }
 
@@ -91,7 +91,7 @@ pub(super) struct Pieces<'a, 'w> {
     /// What is yet to be applied to the pieces, each in its order.
     changes: BTreeMap<Place, Vec<Change>>,
     changed_bytes: usize,
-    /// No other volume of the backup has it.
+    /// It keeps the inode numbers of hard links apart from those of the backup's other volumes.
     name: String,
     /// What the trees call each file with several names.
     linked: HashMap<Inode, u64>,
@@ -121,7 +121,7 @@ impl<'a, 'w> Pieces<'a, 'w> {
 
     /// Returns a file that has at least this length.
     fn grown(&mut self, inode: Inode, length: u64) -> io::Result<&mut File> {
-        if length > FILE_BYTES_MAX {
+        if length > SAVED_FILE_BYTES_MAX {
             return Err(io::Error::other(
                 "a file has more than 1 TiB: name its mount in the label skep.no-backup",
             ));
@@ -185,15 +185,21 @@ impl<'a, 'w> Pieces<'a, 'w> {
         let base = base
             .map(|id| self.writer.borrow_mut().read_piece(id))
             .transpose()?;
-        let mut bytes = vec![0; length];
-        let base = base.map(|bytes| Change { offset: 0, bytes });
-        for change in base.into_iter().chain(self.take_changes(place)) {
-            // The file may have been cut since.
-            let rest = bytes.get_mut(change.offset..).unwrap_or_default();
-            let count = rest.len().min(change.bytes.len());
-            rest[..count].copy_from_slice(&change.bytes[..count]);
+        let mut bytes = base.unwrap_or_default();
+        for change in self.take_changes(place) {
+            // Most pieces are a small file, which has arrived whole.
+            if bytes.is_empty() && change.offset == 0 {
+                bytes = change.bytes;
+                continue;
+            }
+            let end = change.offset + change.bytes.len();
+            bytes.resize(end.max(bytes.len()), 0);
+            bytes[change.offset..end].copy_from_slice(&change.bytes);
         }
-        let id = self.writer.borrow_mut().store_piece(&bytes)?;
+        // The file may have been cut or extended since.
+        bytes.truncate(length);
+        bytes.extend_from_slice(&vec![0; length - bytes.len()]);
+        let id = self.writer.borrow_mut().store_piece(bytes.into())?;
         self.set_piece(place, id, length as u64).map(|()| id)
     }
 
@@ -252,7 +258,7 @@ impl Store for Pieces<'_, '_> {
             (part, bytes) = bytes.split_at(bytes.len().min(PIECE_BYTES - within));
             offset += part.len() as u64;
             if part.len() == PIECE_BYTES {
-                let id = self.writer.borrow_mut().store_piece(part)?;
+                let id = self.writer.borrow_mut().store_piece(part.into())?;
                 self.set_piece(place, id, PIECE)?;
             } else {
                 self.changed_bytes += part.len();
@@ -275,7 +281,7 @@ impl Store for Pieces<'_, '_> {
             .parent
             .pieces
             .get(position as usize)
-            .filter(|_| offset.is_multiple_of(PIECE) && offset < FILE_BYTES_MAX);
+            .filter(|_| offset.is_multiple_of(PIECE) && offset < SAVED_FILE_BYTES_MAX);
         let known = id.and_then(|id| Some((*id, self.writer.borrow().length_of(*id)?)));
         let (id, length) = known.ok_or_else(|| invalid("the recording names an unknown piece"))?;
         let place = Place {
@@ -300,9 +306,9 @@ impl Store for Pieces<'_, '_> {
             self.truncate(inode, state.size)?;
         }
         self.grown(inode, state.size)?.stamp = state.stamp;
-        // The other changes need a request each, which is left until no further one can come.
+        // A piece that needs its earlier content costs a request, so it waits until the recording has ended.
         for place in self.changed_places(inode, 0) {
-            if self.base_of(place).1.is_none() {
+            if let (_, None) = self.base_of(place) {
                 self.settle(place)?;
             }
         }
@@ -315,11 +321,11 @@ impl Store for Pieces<'_, '_> {
         Ok(())
     }
 
-    fn enter_root(&mut self) -> io::Result<Vec<Node>> {
+    fn enter_root(&mut self, _: &Entry) -> io::Result<Vec<Node>> {
         Ok(Vec::new())
     }
 
-    fn enter(&mut self, _: &Vec<Node>, _: &[u8]) -> io::Result<Vec<Node>> {
+    fn enter(&mut self, _: &Vec<Node>, _: &[u8], _: &Entry) -> io::Result<Vec<Node>> {
         Ok(Vec::new())
     }
 

@@ -118,12 +118,25 @@ impl Found {
     }
 }
 
+/// A copy that cannot be read is empty. That is an error only if the other is missing or unreadable too.
 fn read_index_files(files: &dyn Files, number: usize) -> io::Result<Vec<Vec<u8>>> {
     let mut copies = Vec::new();
+    let mut failure = None;
     for name in INDEX_NAMES {
-        copies.extend(files.get(&format!("{number}/{name}"))?);
+        match files.get(&format!("{number}/{name}")) {
+            Ok(copy) => copies.extend(copy),
+            // An outage would only be waited out a second time.
+            Err(error) if error.kind() == io::ErrorKind::NotConnected => return Err(error),
+            Err(error) => {
+                copies.push(Vec::new());
+                failure = failure.or(Some(error));
+            }
+        }
     }
-    Ok(copies)
+    match failure {
+        Some(error) if copies.iter().all(|copy| split_index_file(copy).is_none()) => Err(error),
+        _ => Ok(copies),
+    }
 }
 
 impl Series {
@@ -198,9 +211,11 @@ impl Series {
     /// Stores a changed index. It has two files, so that a cut write or a bad sector loses nothing.
     pub(super) fn change(&mut self, edit: impl FnOnce(&mut Index)) -> io::Result<()> {
         let copies = read_index_files(&*self.vault.files, self.number())?;
-        let stored = self.newest_of(&copies).map(|index| index.generation);
+        let is_own = |stored: Index| {
+            stored.generation == self.index.generation && stored.nonce == self.index.nonce
+        };
         let is_new = self.index.generation == 0 && copies.is_empty();
-        if !is_new && stored != Some(self.index.generation) {
+        if !is_new && !self.newest_of(&copies).is_some_and(is_own) {
             return Err(io::Error::other(
                 "its index has changed meanwhile: another fleet, or a clone of this one's card, backs up there at the same time",
             ));
@@ -208,6 +223,7 @@ impl Series {
         let mut index = self.index.clone();
         edit(&mut index);
         index.generation += 1;
+        index.nonce = u32::from_le_bytes(skep_restic::random()?);
         let mut sealed = serde_json::to_vec(&index)?;
         self.vault.seal(INDEX_NAMES[0], &mut sealed)?;
         let file = [MAGIC, &self.parameters, &sealed].concat();
@@ -222,11 +238,10 @@ impl Series {
         if is_first_intact && self.vault.files.has(&self.vault.path(names[0]))? {
             names.reverse();
         }
-        for name in names {
-            self.vault.put(name, &file)?;
-        }
+        let [first, second] = names;
+        self.vault.put(first, &file)?;
         self.index = index;
-        Ok(())
+        self.vault.put(second, &file)
     }
 
     /// Removes what a cut night has left, and what the retention has given up. It removes what it can, and fails with
@@ -235,7 +250,10 @@ impl Series {
         let mut removed = BTreeSet::new();
         let mut refusals = Vec::new();
         // The files go first, because a full disk takes no new index.
-        for name in &self.index.leftovers {
+        let mut names: Vec<&String> = self.index.leftovers.iter().collect();
+        // After a power cut, restic must find no index file that names a pack which is gone.
+        names.sort_by_key(|name| name.contains("/data/"));
+        for name in names {
             let result = if name.contains('/') {
                 self.vault.files.delete(&self.vault.path(name))
             } else {

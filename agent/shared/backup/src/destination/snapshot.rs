@@ -103,12 +103,7 @@ impl Archive {
         let Some(root) = version.tree().filter(|_| !directory.is_empty()) else {
             return Ok(None);
         };
-        self.read(|repository| {
-            repository.find(
-                Node::directory("", root),
-                names_of(directory).chain(names_of(path)),
-            )
-        })
+        self.read(|repository| repository.find(root, names_of(directory).chain(names_of(path))))
     }
 
     /// Returns the entries of a directory.
@@ -118,7 +113,7 @@ impl Archive {
 }
 
 fn find(repository: &mut Repository, root: Id, path: &str) -> io::Result<Node> {
-    let found = repository.find(Node::directory("", root), names_of(path))?;
+    let found = repository.find(root, names_of(path))?;
     found.ok_or_else(|| invalid("its snapshot lacks a directory"))
 }
 
@@ -146,8 +141,51 @@ impl Snapshot {
         let names = names_of(&volume.directory).chain(names_of(path));
         let found = self
             .archive
-            .read(|repository| repository.find(Node::directory("", self.root), names))?;
+            .read(|repository| repository.find(self.root, names))?;
         Ok(found.is_some())
+    }
+
+    /// Returns true if a volume has the same files and metadata as one of another backup of the same repository.
+    pub fn has_same_files(
+        &self,
+        number: usize,
+        other: &Self,
+        other_number: usize,
+    ) -> io::Result<bool> {
+        let volumes = self
+            .manifest
+            .volumes
+            .get(&number)
+            .zip(other.manifest.volumes.get(&other_number));
+        let Some((own_volume, other_volume)) = volumes else {
+            return Ok(false);
+        };
+        self.archive.read(|repository| {
+            let mut open = vec![(
+                find(repository, self.root, &own_volume.directory)?,
+                find(repository, other.root, &other_volume.directory)?,
+            )];
+            while let Some((own, other)) = open.pop() {
+                if own.entry != other.entry
+                    || own.content != other.content
+                    || own.links != other.links
+                {
+                    return Ok(false);
+                }
+                // Two trees may differ only in their stamps.
+                if let Some((own, other)) = own.subtree.zip(other.subtree)
+                    && own != other
+                {
+                    let own = repository.read_tree(own)?;
+                    let other = repository.read_tree(other)?;
+                    if own.len() != other.len() {
+                        return Ok(false);
+                    }
+                    open.extend(own.into_iter().zip(other));
+                }
+            }
+            Ok(true)
+        })
     }
 
     /// Returns a section for each volume and for each image. A volume with `paths` has only those.
@@ -336,7 +374,7 @@ fn write_image(
         .subtree
         .unwrap_or_default();
     repository.walk(tree, Vec::new(), |repository, above, mut node| {
-        node.entry.path.splice(..0, above.iter().copied());
+        node.entry.path = [above, node.name()].concat();
         if node.entry.kind == Kind::File {
             tar.append(
                 &skep_tree::Entry::file(node.name(), node.entry.size),

@@ -2,9 +2,9 @@
 
 use super::series::SUSPECT_FILE;
 use super::writer::{RESERVE_FILE, Writer};
-use super::{Version, retention};
+use super::{Findings, Version};
 use skep_model::nightly::Keep;
-use skep_restic::{Id, PACK_BYTES, PackUse};
+use skep_restic::{Id, Kept, PACK_BYTES, PackUse, is_damage};
 use std::collections::BTreeSet;
 use std::io;
 
@@ -14,15 +14,17 @@ const CHECK_BYTES_MIN: u64 = 16 << 20;
 /// A pruning reads all trees. It is due once this many backups have expired, or some that had added this share.
 const PRUNE_VERSIONS: u64 = 7;
 const PRUNE_PERCENT: u64 = 10;
-/// A pack is replaced if less than this share of it is in use, and on a full destination this share.
+/// A pack is replaced if less than this share of it is in use. The others hold for a destination that is full,
+/// and for one that refuses to delete.
 const USED_PERCENT_MIN: u64 = 50;
 const USED_PERCENT_MIN_IF_FULL: u64 = 90;
+const USED_PERCENT_MIN_IF_LOCKED: u64 = 1;
 /// The most packs that are copied before the old ones are deleted.
 const BATCH_PACKS_MAX: usize = 32;
 
 impl Writer {
     /// Verifies the next share of the packs. It runs first, so the backup stores damaged blobs again.
-    pub(super) fn check_in_turn(&mut self) -> io::Result<()> {
+    pub fn check_in_turn(&mut self) -> io::Result<()> {
         let vault = &self.series.vault;
         if vault
             .files
@@ -61,29 +63,41 @@ impl Writer {
                 damaged.push(pack.number);
             }
         }
-        self.damaged_packs += damaged.len();
-        self.replace_packs(&damaged, true)?;
+        self.findings.damaged_files += damaged.len();
+        self.replace_packs(&damaged, Kept::Intact)?;
         self.has_checked_all = true;
         let vault = &self.series.vault;
         // The file is emptied, because some destinations delete nothing.
         vault.files.put(&vault.path(SUSPECT_FILE), &[])
     }
 
-    fn replace_packs(&mut self, numbers: &[u32], keeps_unmarked: bool) -> io::Result<()> {
+    fn replace_packs(&mut self, numbers: &[u32], kept: Kept) -> io::Result<()> {
         if numbers.is_empty() {
             return Ok(());
         }
-        self.obsolete
-            .extend(self.repository.replace_packs(numbers, keeps_unmarked)?);
+        let replaced = self.repository.replace_packs(numbers, kept);
+        let obsolete = self.watch(replaced)?;
+        self.obsolete.extend(obsolete);
         self.checkpoint(|_| {})
     }
 
-    /// Returns the number of damaged files that this night has found, and the names of the backups that still lack
-    /// something for that reason.
-    pub fn damage(&mut self) -> io::Result<(usize, Vec<String>)> {
-        let count = self.damaged_packs + self.repository.lost_index_files();
+    pub fn findings(&self) -> &Findings {
+        &self.findings
+    }
+
+    /// Notes that the owner has been told of the findings.
+    pub fn forget_findings(&mut self) -> io::Result<()> {
+        if self.findings == Findings::default() {
+            return Ok(());
+        }
+        self.series
+            .change(|index| index.repository.get_or_insert_default().findings = Findings::default())
+    }
+
+    /// Returns the names of the backups that lack something because of damaged files.
+    pub fn damaged_backups(&mut self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        for version in self.series.index().versions.iter().filter(|_| count > 0) {
+        for version in &self.series.index().versions {
             self.repository.clear_marks();
             if let Some(tree) = version.tree()
                 && !self.repository.mark(tree)?
@@ -91,7 +105,7 @@ impl Writer {
                 names.push(self.series.name_of(version));
             }
         }
-        Ok((count, names))
+        Ok(names)
     }
 
     fn trees(&self, is_chosen: impl Fn(&Version) -> bool) -> Vec<Id> {
@@ -105,7 +119,8 @@ impl Writer {
     fn mark(&mut self, trees: &[Id], keeps_progress: bool) -> io::Result<()> {
         self.repository.clear_marks();
         for tree in trees {
-            self.repository.mark(*tree)?;
+            let marked = self.repository.mark(*tree);
+            self.watch(marked)?;
         }
         // This comes last, because a marked tree stands for all below it.
         if keeps_progress {
@@ -138,25 +153,28 @@ impl Writer {
         }
         self.mark(&self.trees(|_| true), keeps_progress)?;
         // A copy of a pack that cannot be deleted would only take more room.
-        self.prune(if removed.is_ok() { USED_PERCENT_MIN } else { 1 })
+        self.prune(match removed {
+            Ok(()) => USED_PERCENT_MIN,
+            Err(_) => USED_PERCENT_MIN_IF_LOCKED,
+        })
     }
 
     /// Frees the blobs that are not marked.
     fn prune(&mut self, used_percent_min: u64) -> io::Result<()> {
         let wasteful = self.wasteful_packs(used_percent_min);
         let numbers: Vec<u32> = wasteful.iter().map(|pack| pack.number).collect();
-        let mut rest = &numbers[..];
-        let mut count = wasteful.partition_point(|pack| pack.used_bytes == 0);
-        // Each batch frees the room for a larger one.
-        for limit in std::iter::successors(Some(1), |limit| Some(BATCH_PACKS_MAX.min(limit * 2))) {
-            let batch;
-            (batch, rest) = rest.split_at(count.min(rest.len()));
-            self.replace_packs(batch, false)?;
+        let unused = wasteful.partition_point(|pack| pack.used_bytes == 0);
+        let (mut batch, mut rest) = numbers.split_at(unused);
+        let mut next_count = 1;
+        loop {
+            self.replace_packs(batch, Kept::Marked)?;
             self.series.remove_leftovers()?;
-            count = limit;
             if rest.is_empty() {
                 break;
             }
+            // Each batch frees the room for a larger one.
+            (batch, rest) = rest.split_at(next_count.min(rest.len()));
+            next_count = BATCH_PACKS_MAX.min(next_count * 2);
         }
         self.checkpoint(|index| {
             let stored = index.repository.get_or_insert_default();
@@ -165,17 +183,51 @@ impl Writer {
         })
     }
 
-    /// Frees room for a pack on a full destination. For that it gives up as few backups as it can, the oldest first,
-    /// but neither the newest nor the last good copy of any data. It gives up none in vain. Returns false if it
-    /// cannot make room.
-    pub fn make_room(&mut self) -> io::Result<bool> {
+    /// Deals with the error of an attempt, and returns true if another attempt may succeed. The backup is to have
+    /// about `data_bytes`.
+    pub fn recover(&mut self, error: &io::Error, data_bytes: u64) -> io::Result<bool> {
         if !self.repository.is_index_whole() {
-            let given_up = std::mem::take(&mut self.given_up);
-            *self = Self::open(self.series.clone(), self.keep)?;
-            self.given_up = given_up;
+            let findings = std::mem::take(&mut self.findings);
+            *self = Self::open(self.series.clone(), self.keep, self.points.clone())?;
+            self.findings = findings;
+        }
+        if error.kind() == io::ErrorKind::StorageFull && self.make_room(data_bytes)? {
+            return Ok(true);
+        }
+        if is_damage(error) && !self.has_checked_all {
+            return self.check_all().map(|()| true);
+        }
+        // This keeps the uploads for the next night. If it fails too, that removes those since the last checkpoint.
+        let _ = self.checkpoint(|_| {});
+        Ok(false)
+    }
+
+    /// Returns false if the data has grown by more than all backups but the `needed` ones take together.
+    fn may_fit(&mut self, data_bytes: u64, needed: &BTreeSet<u64>) -> io::Result<bool> {
+        self.mark(
+            &self.trees(|version| needed.contains(&version.number)),
+            false,
+        )?;
+        let versions = &self.series.index().versions;
+        let spare = versions
+            .iter()
+            .filter(|version| !needed.contains(&version.number));
+        let of_streams: u64 = spare.map(|version| version.stream.bytes).sum();
+        let packs = self.repository.packs();
+        let of_packs: u64 = packs.iter().map(|pack| pack.bytes - pack.used_bytes).sum();
+        let saved = |version: &Version| version.data.iter().filter_map(|data| data.bytes).sum();
+        let growth = data_bytes.saturating_sub(versions.iter().map(saved).max().unwrap_or(0));
+        Ok(self.repository.estimate_stored(growth) <= of_packs + of_streams)
+    }
+
+    /// Frees room for a pack on a full destination. For that it gives up as few backups as it can, the oldest first,
+    /// but neither the newest nor the last good copy of any data. Returns false if it cannot make room.
+    fn make_room(&mut self, data_bytes: u64) -> io::Result<bool> {
+        let needed = self.kept(&self.series.index().versions, Keep::NEWEST);
+        if !self.may_fit(data_bytes, &needed)? {
+            return Ok(false);
         }
         let versions = &self.series.index().versions;
-        let needed = retention::kept(versions, Keep::NEWEST);
         let spare: Vec<Version> = versions
             .iter()
             .filter(|version| !needed.contains(&version.number))
@@ -201,17 +253,11 @@ impl Writer {
         };
         let vault = &self.series.vault;
         vault.files.delete(&vault.path(RESERVE_FILE))?;
+        let names = spare[..count]
+            .iter()
+            .map(|version| self.series.name_of(version));
+        self.findings.given_up.extend(names);
         self.checkpoint(|index| index.expire(|version| given_up.contains(&version.number)))?;
-        self.given_up.extend(
-            spare[..count]
-                .iter()
-                .map(|version| self.series.name_of(version)),
-        );
         self.prune(USED_PERCENT_MIN_IF_FULL).map(|()| true)
-    }
-
-    /// Returns the names of the backups that were given up for room.
-    pub fn given_up(&self) -> &[String] {
-        &self.given_up
     }
 }

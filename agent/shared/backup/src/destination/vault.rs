@@ -3,7 +3,6 @@
 use super::Files;
 use super::index::Object;
 use ring::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce};
-use ring::rand::{SecureRandom as _, SystemRandom};
 use std::io::{self, Cursor, Read};
 use std::sync::Arc;
 
@@ -21,14 +20,11 @@ impl Vault {
     }
 
     pub(super) fn seal(&self, name: &str, bytes: &mut Vec<u8>) -> io::Result<()> {
-        let failed = |_| io::Error::other("failed to encrypt the backup");
-        let mut random = [0; NONCE_LEN];
-        SystemRandom::new().fill(&mut random).map_err(failed)?;
+        let random: [u8; NONCE_LEN] = skep_restic::random()?;
         let nonce = Nonce::assume_unique_for_key(random);
-        let sealed = self
-            .key
-            .seal_in_place_append_tag(nonce, Aad::from(name), bytes);
-        sealed.map_err(failed)?;
+        self.key
+            .seal_in_place_append_tag(nonce, Aad::from(name), bytes)
+            .map_err(|_| io::Error::other("failed to encrypt the backup"))?;
         bytes.extend_from_slice(&random);
         Ok(())
     }

@@ -2,12 +2,13 @@
 
 use super::index::{Repository as StoredRepository, Snapshot as StoredSnapshot};
 use super::journal::{RepositoryFiles, in_series};
-use super::{Index, Series, Version, retention};
+use super::{Findings, Index, Series, Version, retention};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use skep_model::WallTime;
 use skep_model::nightly::Keep;
 use skep_restic::{Id, Key, Node, Repository, Snapshot, is_damage, key_path, snapshot_path};
 use skep_tree::Time;
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
@@ -34,8 +35,9 @@ pub struct Writer {
     /// The last pack that this night has checked.
     pub(super) checked: Id,
     pub(super) has_checked_all: bool,
-    pub(super) damaged_packs: usize,
-    pub(super) given_up: Vec<String>,
+    pub(super) findings: Findings,
+    /// The names of the backups that stay whatever the retention says.
+    pub(super) points: Vec<String>,
     checkpoint_at: Instant,
     checkpoint_blobs: usize,
     checkpoint_packs: usize,
@@ -49,8 +51,8 @@ fn time_of(time: WallTime) -> Time {
 }
 
 impl Writer {
-    /// Only reads, so that it works on a full destination.
-    pub fn open(series: Series, keep: Keep) -> io::Result<Self> {
+    /// Only reads, so that it works on a full destination. The backups with the names in `points` stay in any case.
+    pub fn open(series: Series, keep: Keep, points: Vec<String>) -> io::Result<Self> {
         let stored = match series.index().repository.clone() {
             Some(stored) => stored,
             None => StoredRepository {
@@ -70,8 +72,11 @@ impl Writer {
             obsolete: Vec::new(),
             checked: stored.checked,
             has_checked_all: false,
-            damaged_packs: 0,
-            given_up: Vec::new(),
+            findings: Findings {
+                damaged_files: stored.findings.damaged_files + repository.lost_index_files(),
+                ..stored.findings
+            },
+            points,
             checkpoint_at: Instant::now(),
             checkpoint_blobs: repository.blob_count(),
             checkpoint_packs: repository.pack_count(),
@@ -104,12 +109,22 @@ impl Writer {
             .repository
             .as_ref()
             .and_then(|stored| stored.key_file);
-        if !self.repository.opens_with(key_file)? {
+        if !self.repository.opens_with(key_file) {
             let new = self.repository.write_config(passphrase, time_of(now))?;
             self.obsolete.extend(key_file.map(key_path));
             self.checkpoint(|index| index.repository.get_or_insert_default().key_file = Some(new))?;
         }
-        self.check_in_turn()
+        Ok(())
+    }
+
+    /// Returns the numbers of the `versions` that stay under a rule.
+    pub(super) fn kept(&self, versions: &[Version], keep: Keep) -> BTreeSet<u64> {
+        let points = versions
+            .iter()
+            .filter(|version| self.points.contains(&self.series.name_of(version)));
+        let mut kept = retention::kept(versions, keep);
+        kept.extend(points.map(|version| version.number));
+        kept
     }
 
     /// Notes a failure of the destination. After damage, the next attempt reads all packs.
@@ -131,7 +146,7 @@ impl Writer {
         self.watch(read)
     }
 
-    pub(super) fn store_piece(&mut self, bytes: &[u8]) -> io::Result<Id> {
+    pub(super) fn store_piece(&mut self, bytes: Cow<'_, [u8]>) -> io::Result<Id> {
         let stored = self
             .repository
             .store(bytes)
@@ -165,19 +180,20 @@ impl Writer {
         let index_files = self.repository.write_index()?;
         let mut unfinished: BTreeSet<String> = self.files.unfinished().iter().cloned().collect();
         if !unfinished.is_empty() {
-            self.repository
-                .paths()
-                .for_each(|path| _ = unfinished.remove(&path));
+            for path in self.repository.paths() {
+                unfinished.remove(&path);
+            }
         }
         self.series.change(|index| {
             let stored = index.repository.get_or_insert_default();
             stored.key = self.key.clone();
             stored.index_files = index_files;
             stored.checked = self.checked;
+            stored.findings = self.findings.clone();
             edit(index);
-            index
-                .repository_paths()
-                .for_each(|path| _ = unfinished.remove(&path));
+            for path in index.repository_paths() {
+                unfinished.remove(&path);
+            }
             for name in self
                 .obsolete
                 .iter()
@@ -203,26 +219,22 @@ impl Writer {
         let index = self.series.index();
         version.number = index.versions.last().map_or(0, |last| last.number) + 1;
         let name = self.series.name_of(&version);
-        let state = if version.is_complete {
-            "complete"
-        } else {
-            "incomplete"
-        };
         let id = self.repository.write_snapshot(&Snapshot {
             time: time_of(version.time),
             tree,
             hostname: &index.fleet,
-            tags: &[&name, state],
+            tags: &[&name, version.state()],
         })?;
         version.snapshot = Some(StoredSnapshot {
             id,
             tree,
             added_bytes: self.repository.written_bytes(),
         });
-        let keep = self.keep;
+        let mut added = index.clone();
+        added.add(version);
+        let kept = self.kept(&added.versions, self.keep);
         self.checkpoint(|index| {
-            index.add(version);
-            let kept = retention::kept(&index.versions, keep);
+            index.versions = added.versions;
             index.expire(|version| !kept.contains(&version.number));
         })?;
         Ok(name)

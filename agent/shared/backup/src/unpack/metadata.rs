@@ -100,6 +100,14 @@ pub(super) fn apply(path: &Path, entry: &Entry) -> io::Result<Created> {
                 skep_tree::set_metadata(path, &entry, skep_tree::Unsupported::Skip)
                     .map(|()| Created::WithoutAttributes)
             }
+            // Root in a container may set no trusted attribute, and a container's own files have those of overlayfs.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                entry
+                    .xattrs
+                    .retain(|xattr| !xattr.name.starts_with(b"trusted."));
+                skep_tree::set_metadata(path, &entry, skep_tree::Unsupported::Skip)
+                    .map(|()| Created::WithoutAttributes)
+            }
             result => result.map(|()| Created::Whole),
         };
     }

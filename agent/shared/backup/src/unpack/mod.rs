@@ -6,11 +6,13 @@
 //! | `recording_writer` | writes one, for a volume that is stored in another form |
 //! | `tree` | gathers one volume's inodes and names |
 //! | `spool` | builds its directory |
+//! | `archive` | writes it as a tar archive instead |
 //! | `metadata` | gives a file as much of its metadata as this system and user allow |
 //!
 //! Invariant: a name is created only in a directory that this code has just made, and replaces
 //! nothing. So no link in a backup leads a write elsewhere.
 
+mod archive;
 mod metadata;
 mod recording;
 mod recording_writer;
@@ -19,6 +21,7 @@ mod spool;
 mod tests;
 mod tree;
 
+pub use archive::recording_to_tar;
 pub(crate) use metadata::Created;
 pub(crate) use recording::read as read_recording;
 pub(crate) use recording_writer::RecordingWriter;
@@ -98,10 +101,12 @@ pub fn recording(
             "the recording lacks a volume that the backup lists",
         ));
     }
-    let built = trees
-        .into_iter()
-        .map(|(name, tree)| Ok((name, tree.build()?.0)));
-    built.collect()
+    let mut all = BTreeMap::new();
+    for (name, tree) in trees {
+        let (totals, _) = tree.build()?;
+        all.insert(name, totals);
+    }
+    Ok(all)
 }
 
 /// Like [`recording`], for a volume's tar archive.

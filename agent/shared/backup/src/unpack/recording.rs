@@ -55,6 +55,8 @@ pub(super) enum Change {
         offset: u64,
         position: u32,
     },
+    /// The file has holes on its board. Only the recording of an export tells that.
+    Sparse(Id),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -221,6 +223,10 @@ fn apply(tree: &mut Tree<impl Store>, change: Change, data: &[u8]) -> io::Result
             offset,
             position,
         } => tree.reuse(id, offset, position),
+        Change::Sparse(id) => {
+            tree.keep_holes(id);
+            Ok(())
+        }
         Change::Record(Record::Attributes(id, attributes)) => {
             tree.set_entry(id, attributes.into_entry())
         }

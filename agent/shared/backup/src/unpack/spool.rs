@@ -1,9 +1,9 @@
 //! Builds a volume as a directory. A recording may change any file until its end, so the content of files waits
 //! in a *spool*: a directory beside the target, with one file for each inode.
 
+use super::CheckRoom;
 use super::metadata::{self, Created, Directory};
 use super::tree::{FileState, Id, Leaf, Store};
-use super::{CheckRoom, invalid};
 use skep_tree::{Entry, Kind};
 use std::fs::{self, File};
 use std::io::{self, Seek as _, SeekFrom, Write as _};
@@ -104,10 +104,6 @@ impl Store for Option<Spool<'_>> {
         Ok(())
     }
 
-    fn reuse(&mut self, _: Id, _: u64, _: u32) -> io::Result<u64> {
-        Err(invalid("the recording has only the changes since another"))
-    }
-
     fn set_state(&mut self, id: Id, state: FileState, length: u64) -> io::Result<()> {
         match self {
             Some(spool) if state.size != length => spool.file(id)?.set_len(state.size),
@@ -125,7 +121,7 @@ impl Store for Option<Spool<'_>> {
         }
     }
 
-    fn enter_root(&mut self) -> io::Result<Self::Directory> {
+    fn enter_root(&mut self, _: &Entry) -> io::Result<Self::Directory> {
         let Some(spool) = self else {
             return Ok(None);
         };
@@ -135,7 +131,12 @@ impl Store for Option<Spool<'_>> {
         Directory::create(spool.target.clone()).map(Some)
     }
 
-    fn enter(&mut self, parent: &Self::Directory, name: &[u8]) -> io::Result<Self::Directory> {
+    fn enter(
+        &mut self,
+        parent: &Self::Directory,
+        name: &[u8],
+        _: &Entry,
+    ) -> io::Result<Self::Directory> {
         let create = |parent: &Directory| Directory::create(parent.join(name)?);
         parent.as_ref().map(create).transpose()
     }

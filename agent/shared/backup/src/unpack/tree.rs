@@ -24,7 +24,7 @@ struct Link {
 #[derive(Clone, Copy)]
 pub(crate) struct FileState {
     pub(crate) size: u64,
-    /// While the file has it on its board, it is unchanged. 0 says nothing.
+    /// While the file has it on its board, it is unchanged. 0 means unknown.
     pub(crate) stamp: u64,
 }
 
@@ -45,12 +45,21 @@ pub(crate) trait Store {
 
     fn write(&mut self, id: Id, offset: u64, bytes: &[u8]) -> io::Result<()>;
     /// Writes the piece at this position of the recording's basis, and returns its length.
-    fn reuse(&mut self, id: Id, offset: u64, position: u32) -> io::Result<u64>;
+    fn reuse(&mut self, _id: Id, _offset: u64, _position: u32) -> io::Result<u64> {
+        Err(invalid("the recording has only the changes since another"))
+    }
+    /// Notes that the file has holes on its board.
+    fn keep_holes(&mut self, _id: Id) {}
     fn set_state(&mut self, id: Id, state: FileState, length: u64) -> io::Result<()>;
     fn remove(&mut self, id: Id, length: u64) -> io::Result<()>;
 
-    fn enter_root(&mut self) -> io::Result<Self::Directory>;
-    fn enter(&mut self, parent: &Self::Directory, name: &[u8]) -> io::Result<Self::Directory>;
+    fn enter_root(&mut self, entry: &Entry) -> io::Result<Self::Directory>;
+    fn enter(
+        &mut self,
+        parent: &Self::Directory,
+        name: &[u8],
+        entry: &Entry,
+    ) -> io::Result<Self::Directory>;
     fn add(&mut self, directory: &mut Self::Directory, leaf: &Leaf<'_>) -> io::Result<Created>;
     /// The root has no `parent`.
     fn leave(
@@ -148,6 +157,10 @@ impl<S: Store> Tree<S> {
         let entry = self.file_entry(id)?;
         entry.size = entry.size.max(offset.saturating_add(length));
         Ok(())
+    }
+
+    pub(super) fn keep_holes(&mut self, id: Id) {
+        self.store.keep_holes(id);
     }
 
     /// Writes zeros over what the file has in this range.
@@ -271,7 +284,7 @@ impl<S: Store> Tree<S> {
         let mut levels = vec![Level {
             name: &[],
             entry: root,
-            directory: self.store.enter_root()?,
+            directory: self.store.enter_root(root)?,
             remaining: children(ROOT),
         }];
         while let Some(level) = levels.last_mut() {
@@ -294,7 +307,7 @@ impl<S: Store> Tree<S> {
                 if !entered.insert(link.child) {
                     return Err(invalid("a directory in the backup has two names"));
                 }
-                let directory = self.store.enter(&level.directory, &link.name)?;
+                let directory = self.store.enter(&level.directory, &link.name, entry)?;
                 levels.push(Level {
                     name: &link.name,
                     entry,

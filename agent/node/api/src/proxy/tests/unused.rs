@@ -14,7 +14,7 @@ use skep_control::engine::Contact;
 use skep_control::health::SentAlerts;
 use skep_images::transfer::Transfer;
 use skep_images::{Digest, Distribution, ImageUse, Platform, Store};
-use skep_model::backup::{BoundPath, HeldCopy};
+use skep_model::backup::HeldCopy;
 use skep_model::identity::DataCopy;
 use skep_model::os::{OsInventory, OsOrder};
 use skep_model::replication::{
@@ -171,7 +171,7 @@ impl SwarmImages for Stub {
 
 impl Backups for Stub {
     unsupported! {
-        async fn record_volumes(Vec<String>, Vec<BoundPath>, Duration, skep_model::backup::RecordingBasis) -> Result<ExportStream>;
+        async fn record_volumes(skep_model::backup::RecordedData, Duration, skep_model::backup::RecordingBasis) -> Result<ExportStream>;
         async fn begin_restore(RestoreWithVolumes) -> Result<RestoreProgress>;
         async fn stage_volumes(&str, VolumeUpload) -> Result<()>;
         async fn finish_restore(&str, RestoreWithVolumes) -> Result<RestoreProgress>;
@@ -187,7 +187,7 @@ impl Backups for Stub {
         async fn find_paths(Vec<String>) -> BTreeMap<String, FoundPath>;
         async fn mark_data(Vec<String>) -> BTreeMap<String, DataCopy>;
         async fn measure_data(BTreeSet<String>, BTreeSet<String>) -> BTreeMap<String, Measured>;
-        async fn survey_containers() -> Vec<ContainerFiles>;
+        async fn survey_containers(Vec<String>) -> Vec<ContainerFiles>;
         async fn find_sources(Vec<String>) -> BTreeMap<String, FoundSource>;
         async fn has_volumes_disk() -> bool;
         fn held_copies() -> BTreeMap<String, HeldCopy>;
@@ -237,7 +237,7 @@ impl Volumes for Stub {
     unsupported! {
         async fn volume(&str) -> Result<Volume>;
         async fn volume_create(VolumeCreate) -> Result<Volume>;
-        async fn volume_export(&str, Duration) -> Result<ExportStream>;
+        async fn volume_export(&str, skep_backend::ExportRequest) -> Result<ExportStream>;
         async fn volume_remove(&str, bool) -> Result<()>;
     }
 

@@ -5,7 +5,7 @@
 
 use super::{RestoreStaging, Session};
 use crate::lifecycle::volume_recording::{EPOCH, Writers};
-use crate::volumes::transfer::Snapshot;
+use crate::volumes::transfer::data_bytes;
 use skep_base::disk;
 use skep_base::error::{Error, Result};
 use skep_base::files::resolve_symlinks;
@@ -218,12 +218,12 @@ fn check_room(members: &[Member<'_>]) -> Result<()> {
     {
         let whole = match &selection.only {
             Some(file) => root.join(file).metadata()?.len(),
-            None => Snapshot::estimate(root)?,
+            None => data_bytes(root)?,
         };
         let left_out = selection
             .without
             .iter()
-            .filter_map(|below| Snapshot::estimate(&root.join(below)).ok());
+            .filter_map(|below| data_bytes(&root.join(below)).ok());
         bytes += whole.saturating_sub(left_out.sum());
     }
     if Store::open(&rounds_dir(members).join("replicas"))?.has_room_for_points(bytes)? {

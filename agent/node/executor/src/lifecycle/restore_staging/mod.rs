@@ -2,11 +2,12 @@
 //! those of volumes and paths. Calls block.
 //!
 //! Invariants: a restore that fails before its last step changes nothing. A restore replaces files
-//! only if its request allows that.
+//! only if its request allows that. `room` has the one exception.
 
 mod archive;
 mod local_point;
 mod path;
+mod room;
 mod sessions;
 mod users;
 mod volume;
@@ -151,7 +152,8 @@ impl RestoreStaging {
     pub fn has_files(&self, volume: &SavedVolume) -> Result<bool> {
         match &volume.bound {
             Some(bound) => Ok(self.target(bound)?.has_files()),
-            None => Ok(!crate::disks::is_empty(&self.volumes().path(&volume.name))),
+            None => Ok(!crate::disks::is_empty(&self.volumes().path(&volume.name))
+                || self.executor.has_own_files(&volume.name)),
         }
     }
 
@@ -262,6 +264,7 @@ impl RestoreStaging {
                 self.discard(earlier);
             }
         }
+        self.make_room(plan)?;
         let dir = self.session_dir(id)?;
         let created = DirBuilder::new().mode(0o700).recursive(true).create(&dir);
         created.map_err(|error| disk::io_error("mkdir", &dir, &error))?;
@@ -389,6 +392,11 @@ impl RestoreStaging {
                         "a container has started with {title}: stop it, and restore again"
                     ))
                 })?;
+            if self.executor.has_own_files(&saved.name) {
+                notes.push(format!(
+                    "The container's present own files will be kept as volume {title}{KEPT_INFIX}N."
+                ));
+            }
             let kept = match &saved.bound {
                 Some(bound) => self
                     .staged_target(session, bound)?

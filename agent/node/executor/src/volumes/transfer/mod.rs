@@ -2,7 +2,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `entries`, `snapshot` | list a tree for an export, and keep one instant of it |
+//! | `entries` | measures a tree, and writes its archive |
 //! | `unpack` | builds the tree of an untrusted archive |
 //! | `placement` | puts those files where the volume's mounts look for them |
 //! | `scratch`, `list` | temporary directories beside the volumes, and lists in them |
@@ -13,12 +13,10 @@ mod list;
 pub(crate) mod memory;
 mod placement;
 mod scratch;
-mod snapshot;
 mod unpack;
 
-pub(crate) use entries::append_tree;
-pub(crate) use scratch::{Scratch, check_room, room_of};
-pub(crate) use snapshot::Snapshot;
+pub(crate) use entries::{append_tree, data_bytes};
+pub(crate) use scratch::{Scratch, ScratchFile, check_room, room_of};
 
 use super::{DATA, Volumes, check_name};
 use crate::identity;

@@ -7,7 +7,7 @@ use crate::volumes::REMOVED_SUFFIX;
 use skep_base::disk;
 use skep_tree::Writeback;
 use std::fs::{DirBuilder, File};
-use std::io;
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -52,6 +52,53 @@ impl Scratch {
     /// Waits for the writes, and closes their files.
     pub(super) fn finish_writes(&mut self) -> io::Result<()> {
         self.writeback.finish()
+    }
+}
+
+/// The only file of a [`Scratch`].
+pub(crate) struct ScratchFile {
+    file: Arc<File>,
+    position: u64,
+    scratch: Scratch,
+}
+
+impl ScratchFile {
+    pub(crate) fn create(scratch: Scratch) -> io::Result<Self> {
+        Ok(Self {
+            file: Arc::new(File::create_new(scratch.path("file"))?),
+            position: 0,
+            scratch,
+        })
+    }
+}
+
+impl Read for ScratchFile {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.file.read_at(buffer, self.position)?;
+        self.position += count as u64;
+        Ok(count)
+    }
+}
+
+impl Write for ScratchFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.scratch.write_at(&self.file, bytes, self.position)?;
+        self.position += bytes.len() as u64;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Seek for ScratchFile {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        let SeekFrom::Start(position) = to else {
+            return Err(io::ErrorKind::Unsupported.into());
+        };
+        self.position = position;
+        Ok(position)
     }
 }
 

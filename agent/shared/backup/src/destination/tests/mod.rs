@@ -219,6 +219,50 @@ fn the_newest_backup_is_taken_only_if_it_continues_the_others() {
 }
 
 #[test]
+fn a_sites_new_card_takes_what_the_site_has_last_run_with() {
+    let series = |versions: Vec<Version>| Index {
+        versions,
+        ..Index::default()
+    };
+    for (case, first, second, expected) in [
+        (
+            "only empty nights",
+            version(1, 1, ""),
+            version(2, 2, "db-"),
+            None,
+        ),
+        (
+            "a card that never ran",
+            version(1, 1, "db1"),
+            version(2, 2, ""),
+            Some(1),
+        ),
+        (
+            "a restored card without a clock",
+            version(1, 9, "db1"),
+            version(2, 0, "db1"),
+            Some(2),
+        ),
+        (
+            "a card on a bench",
+            version(1, 9, "db1"),
+            version(2, 2, "db2"),
+            Some(1),
+        ),
+        (
+            "a dead board",
+            version(1, 1, "db1"),
+            version(2, 2, "! db1"),
+            Some(2),
+        ),
+    ] {
+        let all = [&series(vec![first]), &series(vec![second])];
+        let number = choice::last_with_data(&all).map(|(_, version)| version.number);
+        assert_eq!(number, expected, "{case}");
+    }
+}
+
+#[test]
 fn no_backup_is_taken_from_a_series_to_which_a_clone_writes() {
     let mut clone = version(2, 0, "db1");
     clone.number = 3;
@@ -240,7 +284,7 @@ fn the_owner_chooses_what_stays_and_many_runs_on_one_day_push_no_day_out() {
         kept = retention::kept(&index.versions, "daily=3,yearly=3".parse().unwrap());
         index.expire(|version| !kept.contains(&version.number));
     }
-    assert_eq!(Vec::from_iter(kept), [729, 1_094, 1_198, 1_199, 1_220]);
+    assert_eq!(kept, [729, 1_094, 1_198, 1_199, 1_220].into());
 }
 
 #[test]

@@ -24,6 +24,8 @@ enum Fault {
     Unanswered,
     /// A write stores half of the file, and succeeds.
     Torn,
+    /// A read finds no file.
+    Absent,
 }
 
 #[derive(Clone, Default)]
@@ -34,6 +36,8 @@ struct Disk {
     failing: Option<(Fault, RangeInclusive<usize>)>,
     capacity: Option<usize>,
     refuses_deletes: bool,
+    /// Each read of this file fails.
+    bad_sector: Option<String>,
 }
 
 impl Disk {
@@ -75,7 +79,7 @@ impl Memory {
             Some((Fault::Unanswered, numbers)) if number == *numbers.start() => {
                 request(disk, false).and(failure)
             }
-            Some((Fault::Torn, _)) => request(disk, true),
+            Some((Fault::Torn | Fault::Absent, _)) => request(disk, true),
             Some(_) => failure,
         }
     }
@@ -83,7 +87,13 @@ impl Memory {
 
 impl Files for Memory {
     fn get_part(&self, name: &str, offset: u64, length: u64) -> io::Result<Option<Vec<u8>>> {
-        self.serve(|disk, _| {
+        self.serve(|disk, is_faulty| {
+            if disk.bad_sector.as_deref() == Some(name) {
+                return Err(io::Error::other("input/output error"));
+            }
+            if is_faulty && matches!(disk.failing, Some((Fault::Absent, _))) {
+                return Ok(None);
+            }
             let rest = disk
                 .files
                 .get(name)
@@ -97,7 +107,9 @@ impl Files for Memory {
     }
 
     fn put(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        self.serve(|disk, is_torn| {
+        self.serve(|disk, is_faulty| {
+            let is_torn = is_faulty && matches!(disk.failing, Some((Fault::Torn, _)));
+            disk.bad_sector.take_if(|bad| bad == name);
             if disk
                 .capacity
                 .is_some_and(|capacity| disk.bytes() + bytes.len() > capacity)
@@ -199,6 +211,7 @@ struct Fleet {
     id: &'static str,
     former: &'static str,
     keep: Keep,
+    points: Vec<String>,
     volume: TempDir,
     /// The volume as each attempt has saved it. A backup's state is its place here.
     instants: Vec<Listing>,
@@ -212,6 +225,7 @@ impl Fleet {
             id,
             former: "",
             keep: keep.parse().unwrap(),
+            points: Vec::new(),
             volume: tempfile::tempdir().unwrap(),
             instants: Vec::new(),
             sent: 0,
@@ -226,6 +240,7 @@ impl Fleet {
         Writer::open(
             find(files.clone())?.series_of(self.id, self.former, PHRASE, NonZeroU32::MIN)?,
             self.keep,
+            self.points.clone(),
         )
     }
 
@@ -235,6 +250,7 @@ impl Fleet {
         last_writes: &mut dyn FnMut(),
     ) -> io::Result<String> {
         writer.prepare(PHRASE, WallTime(0))?;
+        writer.check_in_turn()?;
         let index = sections::Index {
             volumes: vec![SavedVolume::named("db")],
             copies: [(
@@ -291,12 +307,14 @@ impl Fleet {
     ) -> io::Result<Writer> {
         let mut writer = self.writer(files)?;
         while let Err(error) = self.attempt(&mut writer, last_writes) {
-            if error.kind() != io::ErrorKind::StorageFull || !writer.make_room()? {
-                let _ = writer.save_progress();
+            let entries = fs::read_dir(self.volume.path()).unwrap();
+            let sizes = entries.map(|entry| entry.unwrap().metadata().unwrap().len());
+            if !writer.recover(&error, sizes.sum())? {
                 return Err(error);
             }
         }
-        writer.tidy_up().map(|()| writer)
+        writer.tidy_up()?;
+        writer.forget_findings().map(|()| writer)
     }
 
     fn night(&mut self, files: &Arc<Memory>) -> io::Result<Writer> {
@@ -356,7 +374,7 @@ impl Fleet {
 fn orphans(files: &Arc<Memory>) -> Vec<String> {
     let series = find(files.clone()).unwrap().series.remove(0);
     let snapshots = series.index().versions.len();
-    let known: BTreeSet<String> = Writer::open(series, Keep::DEFAULT)
+    let known: BTreeSet<String> = Writer::open(series, Keep::DEFAULT, Vec::new())
         .unwrap()
         .repository
         .paths()
@@ -497,6 +515,7 @@ fn a_night_that_fails_at_any_request_loses_nothing_and_leaves_nothing() {
             (Fault::Unanswered, first),
             (Fault::Unanswered, usize::MAX),
             (Fault::Torn, first),
+            (Fault::Absent, first),
         ] {
             let case = format!("{fault:?} from {first} to {last}");
             println!("{case}");
@@ -539,9 +558,13 @@ fn a_full_destination_gives_up_its_oldest_backups_but_none_in_vain() {
         fleet.write("database", seed, 6 * MB);
         let writer = fleet.night(&files).unwrap();
         let expected = (seed > 3).then(|| format!("1.{}", seed - 3));
-        assert_eq!(writer.given_up(), expected.as_slice());
+        assert_eq!(writer.findings().given_up, expected.as_slice());
     }
     assert_eq!(fleet.backups(&files), [4, 5, 6]);
+    fleet.write("photos", 7, 30 * MB);
+    fleet.night(&files).err().unwrap();
+    assert_eq!(fleet.backups(&files), [4, 5, 6]);
+    fs::remove_file(fleet.volume.path().join("photos")).unwrap();
     fleet.write("database", 7, 19 * MB);
     assert_eq!(
         fleet.night(&files).err().unwrap().kind(),
@@ -587,20 +610,30 @@ fn damage_to_any_file_is_harmless_or_noticed_and_the_next_night_repairs_it() {
     fleet.night(&stored).unwrap();
     let names: Vec<String> = stored.disk().files.keys().cloned().collect();
     for name in names {
-        for is_deleted in [false, true] {
+        for damage in ["altered", "deleted", "unreadable"] {
             let files = stored.copy();
-            let mut bytes = files.disk().files.remove(&name).unwrap().to_vec();
+            let mut bytes = stored.disk().files[&name].to_vec();
             bytes[30] ^= 1;
-            files
-                .disk()
-                .files
-                .extend((!is_deleted).then(|| (name.clone(), bytes.into())));
+            match damage {
+                "altered" => drop(files.disk().files.insert(name.clone(), bytes.into())),
+                "deleted" => drop(files.disk().files.remove(&name)),
+                _ => files.disk().bad_sector = Some(name.clone()),
+            }
             let is_pack = name.contains("/data/");
             let series = find(files.copy()).unwrap().series.remove(0);
             let read = fleet.check(&series, &series.index().versions[0]);
             assert!(read.is_ok() || is_pack, "{name}");
-            let (count, lacking) = fleet.night(&files).unwrap().damage().unwrap();
-            assert_eq!(count, usize::from(is_pack), "{name}");
+            // The night that finds the damage ends early, and the next one must still tell of it.
+            let mut cut = fleet.writer(&files).unwrap();
+            cut.prepare(PHRASE, WallTime(0)).unwrap();
+            cut.check_in_turn().unwrap();
+            let mut writer = fleet.night(&files).unwrap();
+            let lacking = writer.damaged_backups().unwrap();
+            assert_eq!(
+                writer.findings().damaged_files,
+                usize::from(is_pack),
+                "{name}"
+            );
             // The full pack has only pieces of the database, and so nothing that the second night lacks.
             assert!(
                 lacking.is_empty() || stored.disk().files[&name].len() < 3 * MB,
@@ -614,6 +647,58 @@ fn damage_to_any_file_is_harmless_or_noticed_and_the_next_night_repairs_it() {
             assert!(!lacking.contains(&"1.2".to_owned()), "{name}");
         }
     }
+}
+
+#[test]
+fn a_pruning_that_meets_damage_deletes_nothing_and_has_it_found() {
+    let files = Arc::<Memory>::default();
+    let mut fleet = Fleet::new("own", "last=1");
+    fleet.write("stays", 0, 100_000);
+    fleet.write("changes", 1, MB);
+    fleet.night(&files).unwrap();
+    fleet.write("changes", 2, MB);
+    let mut writer = fleet.writer(&files).unwrap();
+    fleet.attempt(&mut writer, &mut || {}).unwrap();
+    let names: Vec<String> = files.disk().files.keys().cloned().collect();
+    let mut refusals = 0;
+    for name in names.iter().filter(|name| name.contains("/data/")) {
+        // The server does not have the file while the pruning runs.
+        let files = files.copy();
+        let pack = files.disk().files.remove(name).unwrap();
+        let pruned = fleet.writer(&files).unwrap().tidy_up();
+        files.disk().files.insert(name.clone(), pack);
+        assert_eq!(fleet.backups(&files), [2], "{name}");
+        assert_eq!(files.has("1/suspect").unwrap(), pruned.is_err(), "{name}");
+        refusals += usize::from(pruned.is_err());
+    }
+    // The new trees, and the old pack that has the file which stays.
+    assert!(refusals >= 2, "{refusals}");
+}
+
+#[test]
+fn a_restore_point_stays_and_shows_which_volumes_have_changed() {
+    let files = Arc::<Memory>::default();
+    let mut fleet = Fleet::new("own", "last=2");
+    fleet.points = vec!["1.1".to_owned()];
+    fleet.write("database", 1, 1_000);
+    for _ in 0..3 {
+        fleet.night(&files).unwrap();
+        // The stamp of the file changes, and nothing else.
+        let path = fleet.volume.path().join("database");
+        fs::set_permissions(&path, path.metadata().unwrap().permissions()).unwrap();
+    }
+    fleet.write("database", 2, 1_000);
+    let writer = fleet.night(&files).unwrap();
+    assert_eq!(fleet.backups(&files), [1, 3, 4]);
+    let archive = Archive::open(writer.series()).unwrap();
+    let snapshot = |place: usize| {
+        archive
+            .snapshot(&writer.series().index().versions[place])
+            .unwrap()
+            .unwrap()
+    };
+    assert!(snapshot(0).has_same_files(0, &snapshot(1), 0).unwrap());
+    assert!(!snapshot(0).has_same_files(0, &snapshot(2), 0).unwrap());
 }
 
 #[test]

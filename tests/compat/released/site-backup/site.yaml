@@ -1,5 +1,5 @@
 # The services that back a site up, and bring its data back onto a new card.
-# docs/guides/repair-a-site.md shows how a project extends them.
+# Owners have copies of this example of 0.5.0, which must keep working.
 x-restic: &restic
   image: restic/restic:0.18.0
   environment:
