@@ -244,7 +244,8 @@ fn a_night_outlasts_an_outage_of_its_server_and_names_a_login_page() {
     };
     let server = serve();
     shop.in_till("head -c 30000000 /dev/urandom >/data/rows");
-    let script = format!("skep backup schedule {PHRASE} http://{address}:8080/; echo status $?");
+    let script =
+        format!("skep backup schedule {PHRASE} http://{address}:8080/new/pi; echo status $?");
     let mut night = Background::start(&mut shop.shell(&script));
     within(PATIENCE, "a pack is stored", || {
         (!shop.run("find ../dav -size +3M").out.is_empty()).then_some(())
@@ -260,7 +261,7 @@ fn a_night_outlasts_an_outage_of_its_server_and_names_a_login_page() {
         "{}",
         night.output()
     );
-    shop.run("restic --no-cache --no-lock -p ../passphrase -r ../dav/skep-backups/1/restic check --read-data").ok();
+    shop.run("restic --no-cache --no-lock -p ../passphrase -r ../dav/new/pi/skep-backups/1/restic check --read-data").ok();
 
     let login = "mkdir ../login; echo '<html>Log in' >../login/page; \
                  for number in 0 1; do mkdir -p ../login/skep-backups/$number; cp ../login/page ../login/skep-backups/$number/index; done; \

@@ -167,7 +167,7 @@ impl FileServer {
         let parsed = Webhook::parse(&encode_path(url, bucket.is_some()))?;
         if url.contains(['?', '#']) {
             return Err(Error::invalid(
-                "invalid URL: it names a directory, and so has no ? or #",
+                "invalid URL: it names a directory, and so has no ? or #. In a password, write them as %3F and %23",
             ));
         }
         let proxies = match proxy {

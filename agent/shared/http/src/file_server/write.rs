@@ -5,7 +5,7 @@ use crate::client::{HttpResponse, UploadBody};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::header::{CACHE_CONTROL, CONTENT_LENGTH, HeaderName, IF_NONE_MATCH};
-use hyper::{Method, StatusCode};
+use hyper::{Method, StatusCode, Uri};
 use md5::{Digest as _, Md5};
 use std::fs::File;
 use std::path::Path;
@@ -104,16 +104,31 @@ impl FileServer {
         self.conclude(path, response)
     }
 
-    /// Makes a directory, and the one that the URL names. If that fails, so does the next upload.
+    /// Makes a directory, and those above it. If that fails, so does the next upload.
     pub fn make_directory(&self, path: &str) {
         if !self.is_bucket() {
-            let request = Request {
-                is_follow_up: true,
-                ..Request::new(dav_method("MKCOL"))
-            };
-            for directory in [String::new(), format!("{path}/")] {
-                let _ = self.send_to(&directory, &request);
-            }
+            self.make_collection(format!("{}/{path}", self.base).trim_end_matches('/'));
+        }
+    }
+
+    fn make_collection(&self, url: &str) {
+        let Ok(parsed) = format!("{url}/").parse::<Uri>() else {
+            return;
+        };
+        let request = Request {
+            is_follow_up: true,
+            ..Request::new(dav_method("MKCOL"))
+        };
+        // RFC 4918 has 409 for a missing parent, and some servers answer 404.
+        let lacks_parent = self.send(&parsed, &request).is_ok_and(|response| {
+            [StatusCode::CONFLICT, StatusCode::NOT_FOUND].contains(&response.status())
+        });
+        if let Some((parent, _)) = url.rsplit_once('/')
+            && lacks_parent
+            && parsed.path() != "/"
+        {
+            self.make_collection(parent);
+            let _ = self.send(&parsed, &request);
         }
     }
 
