@@ -52,12 +52,22 @@ fn own_files_return(has_ssd: bool) {
     shop.assert_every_sale();
     assert_eq!(state(&shop), "23 7:8");
 
-    // A new container begins without them, as under Compose, and that is no risk.
+    // A new container begins without them, as under Compose. That raises no alert, but their last night stays.
+    shop.in_till("head -c 9000 /dev/zero >/db/more");
     shop.skep("backup schedule --now").ok();
+    shop.skep("backup schedule --keep last=1").ok();
     shop.skep("compose up -d --wait --force-recreate").ok();
+    shop.in_till("echo fresh >/note");
     shop.skep("backup schedule --now").ok();
     let shown = shop.skep("backup schedule");
     assert!(!shown.ok().contains("Risk"), "{shown}");
+    let list = |name: &str| {
+        shop.skep(&format!(
+            "backup ls {PHRASE} {DEST}{name} shop_till.1.own-files/db/more"
+        ))
+    };
+    assert!(list("").ok().contains("1.3"));
+    list("#1.1").fails_with("there is no backup");
 }
 
 #[test]

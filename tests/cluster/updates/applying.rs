@@ -273,5 +273,5 @@ volumes: {data: {}, photos: {}}";
         "new"
     );
     let shown = shop.skep("backup schedule --now");
-    assert!(!text(&shown).contains("does not continue"), "{shown}");
+    assert!(!text(&shown).contains("has been set back"), "{shown}");
 }

@@ -100,12 +100,27 @@ pub fn list(file: &BackupFile, operand: &str) -> CliResult<Vec<ListedFile>> {
             version,
         }));
     }
-    backups.retain(|backup| !backup.places(operand).is_empty());
     let path = &file.path;
     let shown = printable(operand);
+    if backups.is_empty() {
+        return Err(format!(
+            "there is no backup {path}: `skep backup ls` with the destination alone lists them"
+        )
+        .into());
+    }
+    if backups
+        .iter()
+        .all(|backup| backup.version.snapshot.is_none())
+    {
+        return Err(format!(
+            "0.5.0 has made {path}, so it has no list of files: use `skep backup extract`"
+        )
+        .into());
+    }
+    backups.retain(|backup| !backup.places(operand).is_empty());
     let Some(newest) = backups.last() else {
         return Err(format!(
-            "{path} has no list of the files of {shown}: see `skep backup ls {path}`. A backup that 0.5.0 has made has none"
+            "{path} has no volume or path that has {shown}: see `skep backup ls {path}`"
         )
         .into());
     };

@@ -197,7 +197,7 @@ fn review(job: &NightJob, writer: &mut Writer, risks: &mut Vec<Risk>) -> io::Res
             "The destination has got {}.",
             human_size(version.added_bytes() as f64)
         ));
-        risks.extend(series.risks_of(version, &job.accepted));
+        risks.extend(series.risks_of(version));
     }
     if let count @ 1.. = writer.findings().damaged_files {
         let effect = match writer.damaged_backups()?.join(", #") {
@@ -247,7 +247,7 @@ fn store_in_attempts(
             if !job.is_urgent && attempts == 1 {
                 writer.check_in_turn()?;
             }
-            store(client, &job.schedule, writer, &mut data_bytes)
+            store(client, job, writer, &mut data_bytes)
         };
         let error = match attempt() {
             Ok(stored) => return Ok(stored),
@@ -272,10 +272,12 @@ fn failed(exit: impl Into<Exit>) -> io::Error {
 /// Fails with `StorageFull` if the destination has no room. It sets `data_bytes` to what the boards have measured.
 fn store(
     client: &Client,
-    schedule: &Schedule,
+    job: &NightJob,
     writer: &mut Writer,
     data_bytes: &mut u64,
 ) -> io::Result<Stored> {
+    let schedule = &job.schedule;
+    let accepted = writer.series().number_of(&job.accepted).unwrap_or(0);
     // A site gets its images from its channel.
     let scope = backup::Scope {
         with_images: !schedule.is_ordered,
@@ -313,6 +315,7 @@ fn store(
     let version = Version {
         time: now(),
         is_complete: gaps.describe().is_none(),
+        accepted,
         data: projects(client)?,
         ..Version::default()
     };

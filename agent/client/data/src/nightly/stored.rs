@@ -201,7 +201,7 @@ impl Destination {
         }
         let title = format!("{location}#{}", own.name_of(version));
         notices::note(format!("Taking {title}, of {}", time_of(version)));
-        for risk in own.risks_of(version, "") {
+        for risk in own.risks_of(version) {
             notices::warn(risk.summary);
         }
         if let Some(last) = own.index().versions.last()
@@ -260,12 +260,11 @@ fn list<'a>(all: impl Iterator<Item = (&'a Series, &'a Version)>) -> String {
             .map(|data| &data.title)
             .collect();
         let describe = |data: &Data| match (data.copy.has_files, replaced.contains(&&data.title)) {
-            (true, false) => Some(data.title.clone()),
-            (true, true) => Some(format!("{} (other data)", data.title)),
-            (false, true) => Some(format!("{} (empty)", data.title)),
-            (false, false) => None,
+            (true, false) => data.title.clone(),
+            (true, true) => format!("{} (other data)", data.title),
+            (false, _) => format!("{} (empty)", data.title),
         };
-        let titles: Vec<String> = version.data.iter().filter_map(describe).collect();
+        let titles: Vec<String> = version.data.iter().map(describe).collect();
         let state = version.state();
         text += &format!(
             "{}\t{}\t{:.12}\t{}\t{state}\t{}\n",

@@ -1,7 +1,7 @@
 //! Chooses the backup that the owner means by naming only its destination.
 //!
 //! Invariant: it chooses none if the newest may have other data than an earlier one, such as the
-//! empty application of a new card.
+//! empty application of a new card, unless the owner has accepted that.
 
 use super::{Data, Index, Version};
 use skep_model::OwnFiles;
@@ -17,11 +17,9 @@ pub fn newest<'a>(series: &[&'a Index]) -> Result<(usize, &'a Version), String> 
         return Err("has no complete backup".to_owned());
     }
     let (position, version) = heir(&newest).ok_or("has the backups of several fleets")?;
-    let mut earlier = complete(series[position]).flat_map(Version::holdings);
-    match earlier.find(|data| version.replaces(data)) {
-        Some(data) => Err(format!(
-            "has backups with different data as {}, which was emptied, made anew, set back or cloned",
-            data.title
+    match series[position].replaced_in(version).keys().next() {
+        Some(title) => Err(format!(
+            "has backups with different data as {title}, which was emptied, made anew, set back or cloned"
         )),
         None => Ok((position, version)),
     }

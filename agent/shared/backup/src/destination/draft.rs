@@ -17,7 +17,6 @@ use super::{Data, Version};
 use crate::images::{INDEX_FILE, index_file};
 use crate::sections::Index;
 use crate::unpack::{self, LEDGERS, Totals, Tree, invalid};
-use skep_model::OwnFiles;
 use skep_model::backup::PIECE_BYTES;
 use skep_model::identity::DataCopy;
 use skep_restic::{Id, Node, is_damage};
@@ -219,10 +218,7 @@ impl<'a> Draft<'a> {
                 title: saved.title().to_owned(),
                 board: board.unwrap_or_default(),
                 copy: index.copies.get(number).unwrap_or(&unknown).clone(),
-                // Each deploy empties a container's own files, which is no risk.
-                bytes: OwnFiles::of(&saved.name)
-                    .is_none()
-                    .then_some(stored.totals.bytes),
+                bytes: Some(stored.totals.bytes),
                 directory: stored.directory.clone(),
                 was_continued: false,
             }

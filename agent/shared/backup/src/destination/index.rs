@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use skep_model::identity::{Comparison, DataCopy};
-use skep_model::{SetAsideBy, WallTime};
+use skep_model::{OwnFiles, SetAsideBy, WallTime};
 use skep_restic::{Id, Key};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +34,7 @@ pub(super) struct Repository {
     pub(super) index_files: BTreeSet<Id>,
     /// The nights check the packs in the order of their IDs, and go on after this one.
     pub(super) checked: Id,
-    /// The versions that have expired since the last pruning, and the bytes that they had added.
+    /// The versions that have expired since the last pruning, and the bytes that they and failed nights had added.
     pub(super) expired_versions: u64,
     pub(super) expired_bytes: u64,
     pub(super) findings: Findings,
@@ -73,6 +73,8 @@ pub struct Version {
     pub number: u64,
     pub time: WallTime,
     pub is_complete: bool,
+    /// The owner had accepted that it lacks what only the versions before the one with this number have.
+    pub accepted: u64,
     pub snapshot: Option<Snapshot>,
     /// Without a snapshot: a backup's file that lacks the section of the images.
     pub stream: Object,
@@ -134,7 +136,10 @@ impl Data {
 }
 
 impl Index {
-    pub(super) fn add(&mut self, version: Version) {
+    pub(super) fn add(&mut self, mut version: Version) {
+        // A restored fleet does not know what its owner has accepted on the lost card.
+        let accepted = self.versions.last().map_or(0, |last| last.accepted);
+        version.accepted = version.accepted.max(accepted);
         let earlier = self
             .versions
             .iter_mut()
@@ -145,22 +150,39 @@ impl Index {
         self.versions.push(version);
     }
 
-    /// Returns the data that has shrunk in `version`, each with the newest version that has more of it.
-    pub fn shrunk_in<'a>(&'a self, version: &Version) -> BTreeMap<&'a str, &'a Version> {
+    /// Returns the data of earlier versions that `version` falls short of, each with the newest such version.
+    fn lacked_by<'a>(
+        &'a self,
+        version: &Version,
+        is_lacked: impl Fn(&Data) -> bool,
+    ) -> BTreeMap<&'a str, &'a Version> {
         let mut found = BTreeMap::new();
-        let earlier = self.versions.iter();
-        for earlier in earlier.filter(|earlier| earlier.number < version.number) {
-            for data in earlier.holdings() {
-                let is_empty = version
-                    .data
-                    .iter()
-                    .any(|own| own.has_place_of(data) && !own.copy.has_files);
-                if (version.continues(data) || is_empty) && !version.covers(data) {
-                    found.insert(data.title.as_str(), earlier);
-                }
+        for earlier in &self.versions {
+            if (version.accepted..version.number).contains(&earlier.number) {
+                let lacked = earlier.holdings().filter(|data| is_lacked(data));
+                found.extend(lacked.map(|data| (data.title.as_str(), earlier)));
             }
         }
         found
+    }
+
+    /// Returns the data that has shrunk in `version`, each with the newest version that has more of it.
+    pub(super) fn shrunk_in(&self, version: &Version) -> BTreeMap<&str, &Version> {
+        self.lacked_by(version, |data| {
+            let mut in_place = version.data.iter().filter(|own| own.has_place_of(data));
+            let is_empty = in_place.any(|own| !own.copy.has_files);
+            // Each deploy drops a container's own files, so the retention keeps them without an alert.
+            OwnFiles::of(&data.title).is_none()
+                && (version.continues(data) || is_empty)
+                && !version.covers(data)
+        })
+    }
+
+    /// Returns the data in whose place `version` has something else, each with the last version that has it.
+    pub(super) fn replaced_in(&self, version: &Version) -> BTreeMap<&str, &Version> {
+        self.lacked_by(version, |data| {
+            !data.was_continued && version.replaces(data)
+        })
     }
 }
 
@@ -206,7 +228,7 @@ impl Version {
     }
 
     /// Returns whether it has only another branch of this data, under any name and on any board.
-    pub(super) fn has_parted_from(&self, earlier: &Data) -> bool {
+    fn has_parted_from(&self, earlier: &Data) -> bool {
         // A restore keeps the data that it replaces under another name.
         let mut all = self
             .holdings()

@@ -3,6 +3,7 @@
 use super::series::SUSPECT_FILE;
 use super::writer::{RESERVE_FILE, Writer};
 use super::{Findings, Version};
+use skep_model::OwnFiles;
 use skep_model::nightly::Keep;
 use skep_restic::{Id, Kept, PACK_BYTES, PackUse, is_damage};
 use std::collections::BTreeSet;
@@ -197,8 +198,8 @@ impl Writer {
         if is_damage(error) && !self.has_checked_all {
             return self.check_all().map(|()| true);
         }
-        // This keeps the uploads for the next night. If it fails too, that removes those since the last checkpoint.
-        let _ = self.checkpoint(|_| {});
+        // If this fails too, the next night removes the uploads since the last checkpoint.
+        let _ = self.save_progress();
         Ok(false)
     }
 
@@ -215,7 +216,11 @@ impl Writer {
         let of_streams: u64 = spare.map(|version| version.stream.bytes).sum();
         let packs = self.repository.packs();
         let of_packs: u64 = packs.iter().map(|pack| pack.bytes - pack.used_bytes).sum();
-        let saved = |version: &Version| version.data.iter().filter_map(|data| data.bytes).sum();
+        let saved = |version: &Version| {
+            let all = version.data.iter();
+            let lasting = all.filter(|data| OwnFiles::of(&data.title).is_none());
+            lasting.filter_map(|data| data.bytes).sum()
+        };
         let growth = data_bytes.saturating_sub(versions.iter().map(saved).max().unwrap_or(0));
         Ok(self.repository.estimate_stored(growth) <= of_packs + of_streams)
     }

@@ -171,8 +171,10 @@ impl Writer {
     }
 
     /// Keeps what a failed attempt has uploaded for the next one.
-    pub fn save_progress(&mut self) -> io::Result<()> {
-        self.checkpoint(|_| {})
+    pub(super) fn save_progress(&mut self) -> io::Result<()> {
+        // The next backup may need none of it, so it counts toward a pruning.
+        let uploaded = self.repository.written_bytes();
+        self.checkpoint(|index| index.repository.get_or_insert_default().expired_bytes += uploaded)
     }
 
     /// Writes all blobs, and makes the index of the series name them, with one further change.

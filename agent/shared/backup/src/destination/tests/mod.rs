@@ -288,6 +288,23 @@ fn the_owner_chooses_what_stays_and_many_runs_on_one_day_push_no_day_out() {
 }
 
 #[test]
+fn what_the_owner_has_accepted_leaves_no_doubt_about_the_newest_backup() {
+    let mut index = Index::default();
+    let mut add = |number, accepted, data| {
+        index.add(Version {
+            accepted,
+            ..version(number, 0, data)
+        });
+        choice::newest(&[&index]).is_ok()
+    };
+    assert!(add(1, 0, "db1"));
+    assert!(!add(2, 0, "db2"));
+    assert!(add(3, 2, "db2"));
+    assert!(add(4, 0, "db2"), "a new card has forgotten it");
+    assert!(!add(5, 2, "db3"));
+}
+
+#[test]
 fn a_volume_without_files_has_shrunk() {
     let index = Index {
         versions: vec![version(1, 0, "db1"), version(2, 0, "db-")],

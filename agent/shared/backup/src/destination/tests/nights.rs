@@ -550,6 +550,21 @@ fn the_next_attempt_uploads_only_what_a_failed_one_has_not() {
 }
 
 #[test]
+fn the_next_night_frees_what_a_failed_one_has_uploaded_in_vain() {
+    let files = Arc::<Memory>::default();
+    files.disk().capacity = Some(16 * MB);
+    let mut fleet = Fleet::new("own", "last=7");
+    fleet.write("database", 1, MB);
+    fleet.night(&files).unwrap();
+    fleet.write("film", 2, 30 * MB);
+    fleet.night(&files).err().unwrap();
+    fs::remove_file(fleet.volume.path().join("film")).unwrap();
+    fleet.night(&files).unwrap();
+    assert!(files.disk().bytes() < 5 * MB);
+    assert_eq!(fleet.backups(&files), [1, 2]);
+}
+
+#[test]
 fn a_full_destination_gives_up_its_oldest_backups_but_none_in_vain() {
     let files = Arc::<Memory>::default();
     files.disk().capacity = Some(22 * MB);
