@@ -20,15 +20,15 @@ fn in_time<T: Send + 'static>(
 ) -> io::Result<T> {
     let (sender, result) = mpsc::channel();
     std::thread::spawn(move || sender.send(request()).is_ok());
-    result.recv_timeout(FILE_TIMEOUT).unwrap_or_else(|_| {
-        let seconds = FILE_TIMEOUT.as_secs();
-        Err(io::Error::new(
-            io::ErrorKind::TimedOut,
-            format!(
-                "the disk has not answered for {seconds} seconds: check its cable, or its server"
-            ),
-        ))
-    })
+    result.recv_timeout(FILE_TIMEOUT).map_err(|_| hung())?
+}
+
+fn hung() -> io::Error {
+    let seconds = FILE_TIMEOUT.as_secs();
+    io::Error::new(
+        io::ErrorKind::TimedOut,
+        format!("the disk has not answered for {seconds} seconds: check its cable, or its server"),
+    )
 }
 
 fn describe(client: &Arc<Client>, path: &str) -> io::Result<BackupDirectory> {
@@ -119,10 +119,7 @@ impl BoardFiles {
         send: impl FnOnce(&dyn Files, &str) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         if self.is_hung.load(Ordering::Relaxed) {
-            return Err(io::Error::new(
-                io::ErrorKind::TimedOut,
-                "the disk does not answer",
-            ));
+            return Err(hung());
         }
         let files: Arc<dyn Files> = match &self.local {
             Some(local) => local.clone(),
