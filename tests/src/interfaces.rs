@@ -92,7 +92,7 @@ impl Node {
     pub(crate) fn recreate_netns(&self) {
         self.lan().recreate_netns(&self.port);
         for Interface { lan, port } in &self.interfaces {
-            lan.wait_for_removal(port);
+            lan.remove_veth(port);
             lan.add_veth(port);
             port.set_up(true);
             port.lease();

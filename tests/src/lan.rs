@@ -248,16 +248,17 @@ impl Lan {
     /// Recreates a node's network namespace, as a reboot does.
     pub(crate) fn recreate_netns(&self, endpoint: &BridgePort) {
         cleanup::remove_netns(&endpoint.netns);
-        self.wait_for_removal(endpoint);
+        self.remove_veth(endpoint);
         self.create_netns(endpoint);
     }
 
-    /// Waits until the kernel has deleted the veth pair of a deleted namespace, which it does
-    /// asynchronously.
-    pub(crate) fn wait_for_removal(&self, endpoint: &BridgePort) {
+    /// Deletes the veth pair of a deleted namespace. The kernel does that only once the last socket
+    /// there has timed out, and may be at it already.
+    pub(crate) fn remove_veth(&self, endpoint: &BridgePort) {
         let port = format!("p{}", endpoint.number);
         crate::until("the old veth is gone", || {
             let lan_netns = self.name.netns();
+            run(Command::new("ip").args(["-n", &lan_netns, "link", "delete", &port]));
             let show = run(Command::new("ip").args(["-n", &lan_netns, "link", "show", &port]));
             (show.code != 0).then_some(())
         });
