@@ -354,11 +354,10 @@ fn errors_of_the_primarys_disk_name_that_side_and_a_remedy_that_works() {
                 .contains(warning)
                 .then_some(())
         });
-        skep(
-            manager,
-            &format!("volume export shop_data --node n1 -o {}", file.display()),
-        )
-        .fails_with("pause or stop");
+        // Only an export to a file needs no room on the node.
+        let export = "volume export shop_data --node n1";
+        skep(manager, export).fails_with("-o");
+        skep(manager, &format!("{export} -o {}", file.display())).ok();
     }
     assert!(
         promote(&cluster, 0, 0)
