@@ -278,6 +278,11 @@ impl Schedule {
             board => format!("{board}:{}", self.destination),
         }
     }
+
+    /// Returns `DEST#NAME` for the backup with this name.
+    pub fn title_of(&self, name: &str) -> String {
+        format!("{}#{name}", self.location())
+    }
 }
 
 impl NightlyBackup {
@@ -309,7 +314,7 @@ impl NightlyBackup {
         };
         let night = self.answer.as_ref()?;
         Some(match (&night.failure, &night.stored) {
-            (None, Some(name)) => Ok(format!("{}#{name}", schedule.location())),
+            (None, Some(name)) => Ok(schedule.title_of(name)),
             (failure, _) => Err(failure.clone().unwrap_or_default()),
         })
     }

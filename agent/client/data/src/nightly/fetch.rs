@@ -38,7 +38,7 @@ fn fetch(job: &FetchJob) -> CliResult<Vec<RestorePart>> {
         for series in &found.series {
             let mut versions = series.index().versions.iter();
             if let Some(version) =
-                versions.find(|version| title_of(schedule, &series.name_of(version)) == *title)
+                versions.find(|version| schedule.title_of(&series.name_of(version)) == *title)
             {
                 return Stored::new(title.clone(), series, version);
             }
@@ -53,11 +53,6 @@ fn fetch(job: &FetchJob) -> CliResult<Vec<RestorePart>> {
     } else {
         point.stage(&client)
     }
-}
-
-/// Returns `DEST#NAME`.
-pub(super) fn title_of(schedule: &Schedule, name: &str) -> String {
-    format!("{}#{name}", schedule.location())
 }
 
 /// Gives a site's new card the data of the site's last backup. Returns false if the site has none.
@@ -79,7 +74,7 @@ pub(super) fn fill_card(client: &Client, schedule: &Schedule, found: &Found) -> 
     if !version.is_complete {
         return Err(format!("the site's last backup, {name}, is incomplete: {CHOOSE}").into());
     }
-    let stored = Stored::new(title_of(schedule, &name), series, version)?;
+    let stored = Stored::new(schedule.title_of(&name), series, version)?;
     let (source, backup) = Source::of_stored(stored, passphrase(schedule), true)?;
     unattended::fill_card(client, &source, backup)?;
     notices::note(format!("The data of backup {name} is restored."));

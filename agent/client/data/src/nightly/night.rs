@@ -154,7 +154,7 @@ fn back_up(job: &NightJob, night: &mut Night) -> CliResult {
             "The backups of other fleets or passphrases at this destination stay as they are.",
         );
     }
-    let own_prefix = fetch::title_of(schedule, "");
+    let own_prefix = schedule.title_of("");
     let points = job
         .points
         .iter()
@@ -183,7 +183,7 @@ fn back_up(job: &NightJob, night: &mut Night) -> CliResult {
         return Err(format!("it is incomplete, and lacks {lack}").into());
     }
     if let Some(complete) = &mut complete {
-        complete.target = fetch::title_of(schedule, &name);
+        complete.target = schedule.title_of(&name);
         backup::record_backup(&client, complete);
     }
     Ok(())
