@@ -29,7 +29,7 @@ pub struct Facts {
     pub history: StackHistory,
     pub services: BTreeMap<String, ServiceProgress>,
     pub is_changed_by_hand: bool,
-    /// The card is new, and has yet to get the data of the site's last backup.
+    /// The site is newly installed, and its data is not yet restored from its last backup.
     pub awaits_data: bool,
     pub upgrade: Option<Upgrade>,
     /// The rollout of the latest OS update.

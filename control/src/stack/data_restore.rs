@@ -347,7 +347,7 @@ fn end(transaction: &mut Transaction<'_, '_>, restore: &mut DataRestore) -> Resu
             .record("")
             .filter(NightlyBackup::is_active)
     {
-        // The newest backup has the state that was just given up, and a new card would get that.
+        // The newest backup has the state that was just rolled back, and a later restore would use it.
         let id = transaction.state().version() + 1;
         transaction.put_record("", &record.ask(id))?;
     }

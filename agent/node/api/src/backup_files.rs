@@ -187,7 +187,7 @@ async fn write<B: System>(call: Call<B>) -> Result<Reply> {
     });
     match written.await? {
         Ok(()) => Ok(response::no_content()),
-        // A night gives up older backups for this, so no other failure may look like it.
+        // The client deletes older backups after this status, so no other error may have it.
         Err(error) if error.kind() == io::ErrorKind::StorageFull => {
             let mut reply = response::from_error(&failed(error));
             *reply.status_mut() = hyper::StatusCode::INSUFFICIENT_STORAGE;

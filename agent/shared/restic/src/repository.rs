@@ -62,7 +62,7 @@ impl Repository {
         let Some(id) = key_file else {
             return false;
         };
-        // Whatever keeps one of them from being read, to write both anew does no harm.
+        // Rewriting both files is harmless, so any read error counts as damage.
         let read = |path: &str| self.files.get(path).ok().flatten();
         read(&key_path(id)).is_some_and(|bytes| Id::of(&bytes) == id)
             && read(CONFIG_PATH).is_some_and(|sealed| self.key.open(&sealed).is_some())

@@ -99,7 +99,8 @@ impl Repository {
             .is_some_and(|bytes| Id::of(&bytes) == pack))
     }
 
-    /// Takes packs out of the index, after it has stored the `kept` blobs anew. Returns the files that have become obsolete. After an error, the repository must be opened again.
+    /// Takes packs out of the index, after copying their `kept` blobs into new ones. Returns the obsolete files.
+    /// After an error, the repository must be opened again.
     pub fn replace_packs(&mut self, numbers: &[u32], kept: Kept) -> io::Result<Vec<String>> {
         self.flush()?;
         let was_whole = std::mem::replace(&mut self.is_index_whole, false);

@@ -102,7 +102,7 @@ pub struct NightJob {
     pub accepted: String,
     /// Empty if the environment chooses one.
     pub proxy: String,
-    /// The fleet is a site's new card, and is to get the data of the site's last backup.
+    /// The fleet is a reinstalled site, whose data must be restored from its last backup.
     pub fills_card: bool,
     /// Tasks wait for this night, so it leaves the upkeep of the repository to the next.
     pub is_urgent: bool,

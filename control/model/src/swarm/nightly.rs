@@ -221,7 +221,7 @@ pub struct Night {
     pub output: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub risks: Vec<Risk>,
-    /// It has given a site's new card the data of the site's last backup, or has found that there is none.
+    /// It has restored a reinstalled site's data, or has found no backup to restore.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_filled_card: bool,
 }

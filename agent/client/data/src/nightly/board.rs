@@ -136,7 +136,7 @@ impl BoardFiles {
     }
 }
 
-/// Returns `None` for a directory on the card itself.
+/// Returns `None` if the directory is not on a separately mounted disk.
 #[cfg(target_os = "linux")]
 fn pin(path: &str, disk: &str) -> io::Result<Option<Directory>> {
     let pinned = (!disk.is_empty()).then(|| Directory::pinned(path.as_ref(), disk.as_ref()));

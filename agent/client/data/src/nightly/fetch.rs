@@ -1,4 +1,4 @@
-//! Reads a night for the leader: for a site's new card, and for data whose restore point is a night.
+//! Reads a nightly backup for the leader: to restore a reinstalled site, or a restore point that is such a backup.
 
 use super::night::Destination;
 use super::stored::Stored;
@@ -55,7 +55,7 @@ fn fetch(job: &FetchJob) -> CliResult<Vec<RestorePart>> {
     }
 }
 
-/// Gives a site's new card the data of the site's last backup. Returns false if the site has none.
+/// Restores the data of a reinstalled site from its last backup. Returns false if the site has none.
 pub(super) fn fill_card(client: &Client, schedule: &Schedule, found: &Found) -> CliResult<bool> {
     const CHOOSE: &str = "list the backups with `backup ls nightly`, and take one with `backup restore --force nightly#NAME`";
     let indexes: Vec<_> = found.series.iter().map(Series::index).collect();

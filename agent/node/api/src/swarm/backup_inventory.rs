@@ -222,7 +222,7 @@ async fn own_volumes<B: Backups + Volumes>(node: &B, question: Question) -> Node
         }
     }
     let titles = own.plain.keys().chain(own.paths.keys());
-    // Own files begin anew with each container, so an identity would only make them look lost.
+    // Each new container has an empty writable layer, so an identity would make its own files look lost.
     let marked = titles.clone().filter(|title| OwnFiles::of(title).is_none());
     own.copies = node.mark_data(marked.cloned().collect()).await;
     let sources = own.sources.iter();

@@ -62,7 +62,7 @@ async fn order<B: SwarmRequests>(node: &B, order: RestoreOrder) -> Result<()> {
     node.request(operation).await.map(drop)
 }
 
-/// Reads a night in a process of the leader. The flag says that it is only to check it.
+/// Reads a nightly backup in a child process of the leader. With `true`, it only verifies the backup.
 type FetchNight<'a> = &'a (dyn Fn(NightSource, bool) -> smol::future::Boxed<StepAnswer> + Sync);
 
 /// Takes the steps of the fleet's restore until it has ended, or this node is no longer the leader.

@@ -69,7 +69,7 @@ pub(crate) fn copy_layer(layer: &Path, to: &Path) -> Result<()> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
     Merged,
-    /// It needs the attributes of overlayfs, which tell what it hides.
+    /// Keeps the extended attributes of overlayfs, which mark opaque and renamed directories.
     Layer,
 }
 

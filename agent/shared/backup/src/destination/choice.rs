@@ -1,7 +1,7 @@
 //! Chooses the backup that the owner means by naming only its destination.
 //!
 //! Invariant: it chooses none if the newest may have other data than an earlier one, such as the
-//! empty application of a new card, unless the owner has accepted that.
+//! empty application of a reinstalled node, unless the owner has accepted that.
 
 use super::{Data, Index, Version};
 use skep_model::OwnFiles;
@@ -25,7 +25,7 @@ pub fn newest<'a>(series: &[&'a Index]) -> Result<(usize, &'a Version), String> 
     }
 }
 
-/// Returns what a site has last run with, on whichever card, and the position of its series. It may be incomplete.
+/// Returns a site's latest backup with data, in any series, and the position of that series. It may be incomplete.
 pub fn last_with_data<'a>(series: &[&'a Index]) -> Option<(usize, &'a Version)> {
     let has_data = |version: &&Version| version.holdings().next().is_some();
     let last: Vec<(usize, &Version)> = series
@@ -33,7 +33,7 @@ pub fn last_with_data<'a>(series: &[&'a Index]) -> Option<(usize, &'a Version)> 
         .enumerate()
         .filter_map(|(position, index)| Some((position, index.versions.iter().rfind(has_data)?)))
         .collect();
-    // A card's clock may be wrong, so it decides only between cards of which none has continued the others.
+    // A node's clock may be wrong, so times decide only if no backup descends from all others.
     heir(&last).or_else(|| last.iter().copied().max_by_key(|(_, version)| version.time))
 }
 

@@ -53,7 +53,7 @@ impl Directory {
     }
 
     /// Like [`Self::new`], but it stays on the file system that is mounted at `disk` now. So nothing is written onto
-    /// the card if that disk is unplugged.
+    /// the underlying file system if that disk is unplugged.
     #[cfg(target_os = "linux")]
     pub fn pinned(destination: &Path, disk: &Path) -> io::Result<Self> {
         use std::os::fd::AsRawFd as _;

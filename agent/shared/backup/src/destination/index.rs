@@ -13,7 +13,7 @@ pub struct Index {
     pub fleet: String,
     /// Counts the writes of the index.
     pub generation: u64,
-    /// Each write draws it anew. It tells apart what a card and its clone have written as the same generation.
+    /// Random for each write, to distinguish the same generation of a node and of its clone.
     pub(super) nonce: u32,
     /// The oldest comes first, whatever their times are.
     pub versions: Vec<Version>,
@@ -40,12 +40,12 @@ pub(super) struct Repository {
     pub(super) findings: Findings,
 }
 
-/// What the owner has yet to be told. A night may end early, so it is stored together with its cause.
+/// Problems that are not reported yet. They are stored in the index, because a backup may be interrupted.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Findings {
     pub damaged_files: usize,
-    /// The names of the backups that were given up for room.
+    /// The names of the backups that were deleted to free space.
     pub given_up: Vec<String>,
 }
 
@@ -73,7 +73,7 @@ pub struct Version {
     pub number: u64,
     pub time: WallTime,
     pub is_complete: bool,
-    /// The owner had accepted that it lacks what only the versions before the one with this number have.
+    /// The number of the newest version at the last `--accept`. Differences from earlier versions are no risk.
     pub accepted: u64,
     pub snapshot: Option<Snapshot>,
     /// Without a snapshot: a backup's file that lacks the section of the images.
@@ -137,7 +137,7 @@ impl Data {
 
 impl Index {
     pub(super) fn add(&mut self, mut version: Version) {
-        // A restored fleet does not know what its owner has accepted on the lost card.
+        // A restored fleet has no record of an earlier `--accept`.
         let accepted = self.versions.last().map_or(0, |last| last.accepted);
         version.accepted = version.accepted.max(accepted);
         let earlier = self

@@ -86,7 +86,7 @@ impl Writer {
         &self.findings
     }
 
-    /// Notes that the owner has been told of the findings.
+    /// Clears the findings, once they are reported.
     pub fn forget_findings(&mut self) -> io::Result<()> {
         if self.findings == Findings::default() {
             return Ok(());

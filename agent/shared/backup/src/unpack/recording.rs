@@ -55,7 +55,7 @@ pub(super) enum Change {
         offset: u64,
         position: u32,
     },
-    /// The file has holes on its board. Only the recording of an export tells that.
+    /// The source file is sparse. Only the recording of an export has this record.
     Sparse(Id),
 }
 
